@@ -16,6 +16,7 @@ __all__ = [
     "INDEX_NAME",
     "NEWEST_NAME",
     "NEW_TOKENS_KEY",
+    "ORIGIN_KEY",
     "State",
     "has_index",
     "index_digest",
@@ -35,6 +36,11 @@ CONTEXT_KEY = "context_len"
 """Key in a checkpoint's ``extra``: the model's context length, if it exceeds the training's ``seq_len``."""
 NEW_TOKENS_KEY = "new_tokens"
 """Key in a checkpoint's ``extra``: the tokens that were added to the model since its last training."""
+ORIGIN_KEY = "imported_from"
+"""Key in a checkpoint's ``extra``: the ``name`` and ``revision`` by which transformers loads its weights.
+
+New tokens keep it. A job that changes the weights must drop it.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import gguf
 import pytest
+import safetensors.torch
 import torch
 import transformers
 from gemma4_options import GEMMA4
@@ -14,6 +15,7 @@ from lib.alignment_jobs import files, metrics_of, run_job, write_model, write_ro
 from typer.testing import CliRunner
 
 from tokenmill import checkpoint
+from tokenmill.alignment.adapter_card import build_card
 from tokenmill.checkpoint import Box, open_pieces
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, FormatError, IdentityError
@@ -22,6 +24,7 @@ from tokenmill.tokens.files import load_tokenizer, plain_name
 from tokenmill.training.checkpointing.pretrained import ModelExportConfig, export_model
 
 ADD = "tokenmill.training.checkpointing.new_tokens.run"
+IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"
 MERGE = "tokenmill.alignment.adapters.run_merge"
 NEW = {"tokens": [" riverstone"], "special_tokens": ["<|im_start|>"], "stop_tokens": ["<|im_end|>"]}
 TEXTS = [text for texts in NEW.values() for text in texts]
@@ -152,6 +155,38 @@ def test_an_adapter_keeps_its_tokens_and_refuses_another_model(tmp_path):
     listed.write_text("[1]")
     with pytest.raises(FormatError, match="list of tokens is damaged"):
         run_job(MERGE, {}, tmp_path / "b", adapter=files(listed.parent), **base)
+
+
+def test_an_adapter_names_a_base_only_while_that_has_its_published_weights(tmp_path):
+    base = write_base(tmp_path)
+    commit = "a" * 40
+    snapshot = tmp_path / "models--team--small/snapshots" / commit
+    tokenizer = load_tokenizer(base["tokenizer"])
+    export_model(ModelExportConfig(), open_pieces(base["checkpoint"]), tokenizer, str(snapshot))
+    imported = run_job(IMPORT, {}, tmp_path / "import", model=files(snapshot))
+    inputs = prepare(tmp_path, run_job(ADD, NEW, tmp_path / "add", **imported))
+    trained = run_job("sft", SHORT, tmp_path / "sft", **inputs)
+    folder = Path(trained["adapter"][0].url).parent
+    options = json.loads((folder / "adapter_config.json").read_text())
+    assert (options["base_model_name_or_path"], options["revision"]) == ("team/small", commit)
+    assert (
+        f"inputs.model=team/small@{commit}" in CliRunner().invoke(app, ["generate", str(folder), "a"]).output
+    )
+    content = {path.name: path.read_bytes() for path in folder.iterdir()}
+    card = build_card(content, "adapter").decode()
+    assert "base_model: team/small\n" in card
+    assert f'AutoModelForCausalLM.from_pretrained("team/small", revision="{commit}")' in card
+    assert "resize_token_embeddings" in card
+    tensors = {"base_model.model.model.language_model.layers.0.mlp.up_proj.lora_A.weight": torch.ones(1)}
+    content["adapter_model.safetensors"] = safetensors.torch.save(tensors)
+    assert b"AutoModelForImageTextToText.from_pretrained" in build_card(content, "adapter")
+    merged = run_job(MERGE, {}, tmp_path / "merge", adapter=trained["adapter"], **imported)
+    for place, changed in enumerate([trained, merged]):
+        again = run_job(
+            "sft", SHORT, tmp_path / f"sft{place}", **inputs | {"checkpoint": changed["checkpoint"]}
+        )
+        config = Path(again["adapter"][0].url).with_name("adapter_config.json")
+        assert "base_model_name_or_path" not in json.loads(config.read_text())
 
 
 @pytest.mark.parametrize("saved", [[], ["embed"]])

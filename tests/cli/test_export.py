@@ -50,7 +50,7 @@ def made(tmp_path_factory):
     tokenizer = ["--tokenizer", folder / "tokenizer.json"]
     invoke("export", folder / "model", folder / "published", "--dtype", "bfloat16", *tokenizer)
     assert "tokenmill export" in tune(folder, "full", "")
-    tune(folder, "lora", "lora: {rank: 2, merge: false}")
+    (folder / "lora.log").write_text(tune(folder, "lora", "lora: {rank: 2, merge: false}"))
     return folder
 
 
@@ -116,6 +116,45 @@ def test_an_adapter_comes_with_its_tokenizer(made, tmp_path):
     assert {"adapter_config.json", "tokenizer.json", "tokenizer_config.json"} < set(names)
     name = "adapter_model.safetensors"
     assert (tmp_path / name).read_bytes() == (made / "lora/latest/sft/adapter" / name).read_bytes()
+    options = json.loads((tmp_path / "adapter_config.json").read_text())
+    assert options["base_model_name_or_path"] == f"{made}/published"
+    card = (tmp_path / "README.md").read_text()
+    assert f'AutoModelForCausalLM.from_pretrained("{made}/published")' in card
+    assert "base_model:" not in card
+    assert "resize" not in card
+
+
+def test_a_run_with_only_an_adapter_advises_to_export_or_merge_that(made):
+    said = (made / "lora.log").read_text()
+    assert f"tokenmill export {made}/lora FOLDER --format adapter" in said
+    assert f"model={made}/lora:import-model.checkpoint --set inputs.adapter={made}/lora:sft.adapter" in said
+    assert f"chat {made}/lora" not in said
+
+
+def plan_sft(made, *settings, code=1):
+    options = [f"--set={each}" for each in (f"inputs.conversations={made}/rows.jsonl", *settings)]
+    return invoke("plan", "sft", "--run-dir", made / "next", "--executor", "local", *options, code=code)
+
+
+def test_a_run_given_as_a_model_is_answered_with_its_checkpoint(made):
+    fitting = [f"inputs.model={made}/full:sft.checkpoint", f"inputs.tokenizer={made}/full:examples.tokenizer"]
+    assert f"fix: --set {fitting[0]} --set {fitting[1]}" in plan_sft(made, f"inputs.model={made}/full")
+    assert f"fix: --set {fitting[0]}" in plan_sft(made, f"inputs.model={made}/full:sft")
+    assert "only an adapter: tokenmill run merge-adapter" in plan_sft(made, f"inputs.model={made}/lora")
+    plan_sft(made, *fitting, "jobs.examples.config.chat_template=plain", code=0)
+
+
+def test_a_plan_refuses_a_pointer_that_it_would_read_and_an_unknown_family(made, tmp_path):
+    folder = shutil.copytree(made / "published", tmp_path / "clone")
+    pointer = "version https://git-lfs.github.com/spec/v1\noid sha256:0\nsize 9\n"
+    (folder / "pytorch_model.bin").write_text(pointer)
+    plan_sft(made, f"inputs.model={folder}", "jobs.examples.config.chat_template=plain", code=0)
+    (folder / "config.json").write_text('{"model_type": "opt"}')
+    assert "docs/model-families.md" in plan_sft(made, f"inputs.model={folder}")
+    for name in ("model.safetensors", "model.gguf"):
+        (folder / name).write_text(pointer)
+    for model in (folder, folder / "model.gguf"):
+        assert "git lfs pull" in plan_sft(made, f"inputs.model={model}")
 
 
 @pytest.mark.parametrize(

@@ -79,6 +79,8 @@ def test_a_file_has_a_token_a_line(encoding):
         ("terms.txt", b"\xef\xbb\xbf\r\n", "is empty"),
         ("terms.txt", "word".encode("utf-16-le"), "not plain text"),
         ("terms.json", b'["a"]', "not plain text"),
+        ("terms.csv", b"term,count\nfirmament,3", "terms.csv . cut -d, -f1"),
+        ("terms.TSV", b"term\tcount", "terms.TSV . cut -f1"),
         ("other.txt", b"a", "no such file"),
     ],
 )
@@ -101,6 +103,7 @@ def test_a_plan_knows_the_grown_vocabulary(model):
     size = load_tokenizer(model["tokenizer"]).vocab_size
     code, text = plan("continue-pretraining", "inputs.model=hf", "inputs.documents=rows.jsonl", NEW)
     assert code == 0
+    assert "2 new ('<calc>', '${inputs.model}')" in text
     assert f"vocab_size grows from {size} to {size + 2}" in text
     assert f"layers, width, vocabulary 2, 32, {size + 2}" in text
 

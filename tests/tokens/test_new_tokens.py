@@ -85,3 +85,17 @@ def test_what_is_left_out_or_doubtful_is_named():
 def test_tokens_that_cannot_work_are_refused(listed, words):
     with pytest.raises(ConfigError, match=words):
         add_tokens(OLD, NewTokens(**listed))
+
+
+@pytest.mark.parametrize(
+    ("tokens", "named"),
+    [
+        (("dog", "owl", "<calc>"), ["'dog', 'owl'"]),
+        (("dog", "<calc>", "</calc>"), []),
+        (("dog", " dog", "owl"), []),
+        (("猫", "犬"), []),
+    ],
+)
+def test_a_list_of_words_without_their_space_is_doubtful(tokens, named):
+    warnings = add_tokens(OLD, NewTokens(tokens=tokens)).warnings
+    assert [warning.partition("leading space: ")[2] for warning in warnings] == named

@@ -27,7 +27,7 @@ from tokenmill.alignment.new_tokens import TOKENS_NAME, with_chat_format_of_adap
 from tokenmill.alignment.prepare import write_tokenizer
 from tokenmill.alignment.weights import adopt_checkpoint, write_weights
 from tokenmill.checkpoint import Box, Checkpoint
-from tokenmill.checkpoint_index import NEW_TOKENS_KEY
+from tokenmill.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports, role
@@ -105,7 +105,7 @@ def write_adapter(
     """Write the port ``adapter``, given the whole factors and saved modules under our names.
 
     With ``is_multimodal`` it is written for the multimodal model from which the decoder was imported.
-    ``base`` is the checkpoint that the training began with; the adapter names its new tokens.
+    ``base`` is the checkpoint that the training began with; the adapter names its origin and its new tokens.
     """
     tensors, ranks = {}, {}
     for text_only, factor_b, factor_a in _their_factors(config, ours):
@@ -131,7 +131,7 @@ def write_adapter(
     saved, saved_options = _their_embeddings(config, ours, lora, base)
     for name, value in saved.items():
         tensors[_PREFIX + (multimodal_name(name) if is_multimodal else name)] = value
-    options |= saved_options
+    options |= saved_options | _name_base(base)
     if is_multimodal:
         task.log.info("the adapter is for the multimodal model: load that with AutoModelForImageTextToText")
     weights = safetensors.torch.save(tensors, metadata={"format": "pt"})
@@ -144,6 +144,13 @@ def write_adapter(
         url = storage.join(task.progress_url, "adapter", name)  # PEFT looks for just these names
         storage.write_atomic(url, data)
         task.adopt(url, f"adapter/{name}")
+
+
+def _name_base(base: Checkpoint | None) -> dict[str, str]:
+    """Return PEFT's options that name the base model; none unless it has the weights of an import."""
+    origin = base.state.extra.get(ORIGIN_KEY, {}) if base else {}
+    keys = {"name": "base_model_name_or_path", "revision": "revision"}
+    return {theirs: origin[ours] for ours, theirs in keys.items() if ours in origin}
 
 
 def _their_embeddings(
@@ -352,7 +359,7 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     rounded = {f"{name}.weight" for name in _layer_names(sizes) if config.nf4}
     folder = storage.join(task.progress_url, "result")
     saved = read_saved(task.inputs("adapter"), sizes)
-    dropped = ("gptq", MULTIMODAL_KEY, *([NEW_TOKENS_KEY] if saved else []))
+    dropped = ("gptq", MULTIMODAL_KEY, ORIGIN_KEY, *([NEW_TOKENS_KEY] if saved else []))
     extra = {key: each for key, each in source.state.extra.items() if key not in dropped}
     state = replace(source.state, extra=extra | {CHANGE_KEY: _change(source, factors, saved)})
     if saved and sizes.tied_embeddings:  # PEFT trains a copy of each, which unties them

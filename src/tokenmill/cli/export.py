@@ -9,6 +9,7 @@ import typer
 
 from tokenmill import checkpoint, config, storage
 from tokenmill.alignment import adapters
+from tokenmill.alignment.adapter_card import build_card
 from tokenmill.alignment.new_tokens import TOKENS_NAME
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument
@@ -154,7 +155,7 @@ def _convert(
 
 
 def _copy_adapter(source: str, model: str, folder: str, dtype: str, tokenizer: str) -> ExportedModel:
-    """Copy an adapter, with the tokenizer and chat template that it was trained with."""
+    """Copy an adapter, with a model card and the tokenizer and chat template that it was trained with."""
     if dtype != "auto":
         raise ConfigError("an adapter keeps its dtype", where="--dtype", got=dtype, fix="leave --dtype out")
     names = (adapters.WEIGHTS_NAME, adapters.CONFIG_NAME)
@@ -168,6 +169,7 @@ def _copy_adapter(source: str, model: str, folder: str, dtype: str, tokenizer: s
     files = files_of(tokenizer_of(source, model, tokenizer))
     listed = [name for name in storage.list_names(source) if name in (*names, TOKENS_NAME)]
     files |= {name: storage.read_bytes(storage.join(source, name)) for name in listed}
+    files["README.md"] = build_card(files, storage.join(source, adapters.CONFIG_NAME))
     for name, data in files.items():
         storage.write_atomic(storage.join(folder, name), data)
     return ExportedModel(names=tuple(files), dtype="as trained")

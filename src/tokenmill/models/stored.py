@@ -20,6 +20,8 @@ from tokenmill.executors.plan import InputFile
 from tokenmill.models.gguf.file import GgufFile, parts_of
 from tokenmill.models.huggingface.families import read_config
 from tokenmill.models.huggingface.variants import decoder_config
+from tokenmill.object_store.git_lfs import refuse_pointer_file
+from tokenmill.object_store.model_files import choose_weights, read_weight_map
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
 from tokenmill.tokens.special import PIECES_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -119,9 +121,12 @@ def check_supported(model: StoredModel) -> None:
 
     Raises:
         InputError: there are several GGUF models.
-        FormatError: its family, one of its options or its quantization method is not supported.
+        FormatError: its family, one of its options or its quantization method is not supported, or a local
+            file is only a pointer of git-lfs.
     """
     model.check_single()
+    if model.is_external and storage.is_local(model.url):
+        _refuse_pointers(model)
     if model.kind == "gguf" and storage.is_hub(model.url) and not storage.cached_copy(model.url):
         _check_remote_gguf(model.url)
     if model.kind != "huggingface":
@@ -131,6 +136,19 @@ def check_supported(model: StoredModel) -> None:
     read_config(decoder, where=model.url)
     if options := content.get("quantization_config") or decoder.get("quantization_config"):
         check_quantization_method(options, where=model.folder_url)
+
+
+def _refuse_pointers(model: StoredModel) -> None:
+    """Check only the files that an import reads, since a clone may have pulled just one format."""
+    if model.kind == "gguf":
+        urls = list(parts_of(model.url))
+    else:
+        own = {name: url for name, url in model.files.items() if url == storage.join(model.folder_url, name)}
+        names = choose_weights(own, lambda index: read_weight_map(storage.read_json(own[index]), own[index]))
+        tokenizers = [name for name in (TOKENIZER_NAME, PIECES_NAME) if name in own]
+        urls = [storage.join(model.folder_url, name) for name in (*names, *tokenizers[:1])]
+    for url in filter(storage.exists, urls):  # the import reports a missing file
+        refuse_pointer_file(storage.local_path(url), url)
 
 
 def _check_remote_gguf(url: str) -> None:

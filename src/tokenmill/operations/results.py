@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.executors.inputs.other_runs import merge_command_of_run
 from tokenmill.html.units import printable
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.tables import (
@@ -118,7 +119,11 @@ def print_next(report: Mapping[str, Any], run_dir: str) -> None:
     print(f"results: {latest}/")
     print(_wrap(" ".join(ports)))
     kinds = {port.partition("/")[2] for port in ports}
-    if {"checkpoint", "examples"} <= kinds:
+    if merge := merge_command_of_run(run_dir, [port.replace("/", ".") for port in ports]):
+        print(f"export the adapter: tokenmill export {shlex.quote(run_dir)} FOLDER --format adapter")
+        print(f"to talk to the model, merge it: {merge}")
+        print("then: tokenmill chat runs/merged")
+    elif {"checkpoint", "examples"} <= kinds:
         sampled = " --temperature 0.7" * ("budget" in report)  # greedy, a small model repeats itself
         print(f"talk to the model: tokenmill chat {shlex.quote(run_dir)}{sampled}")
         print(f"export it: tokenmill export {shlex.quote(run_dir)} FOLDER")

@@ -7,6 +7,7 @@ Files of tokens are read here, so that the job's identity follows their content 
 
 import codecs
 import re
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -84,7 +85,16 @@ def _read_tokens(path: str, place: Place) -> list[str]:
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise FormatError("the file of tokens is not UTF-8", where=f"{path}:{line}", fix=fix) from error
-    if "\0" in text or path.endswith((".json", ".jsonl", ".yaml", ".yml")):
+    if path.lower().endswith((".csv", ".tsv")):
+        delimiter = " -d," if path.lower().endswith(".csv") else ""
+        raise FormatError(
+            "the file of tokens is a table, not plain text",
+            where=path,
+            expected="one token a line, without a header or other columns",
+            fix=f"for its first column without the header: tail -n +2 {shlex.quote(path)} | "
+            f"cut{delimiter} -f1 > tokens.txt, then --set new_tokens.tokens_path=tokens.txt",
+        )
+    if "\0" in text or path.lower().endswith((".json", ".jsonl", ".yaml", ".yml")):
         raise FormatError("the file of tokens is not plain text", where=path, fix=fix)
     # Files that were joined have a byte order mark at the start of each part.
     lines = [line.removeprefix("\ufeff") for line in re.split("\r\n|\r|\n", text)]

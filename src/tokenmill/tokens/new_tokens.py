@@ -14,13 +14,15 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.tokens.special import CONFIG_NAME, GENERATION_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["ADD_TOKENS_FIX", "GrownTokenizer", "NewTokens", "add_tokens"]
+__all__ = ["ADD_TOKENS_FIX", "GrownTokenizer", "NewTokens", "add_tokens", "show_tokens"]
 
 ADD_TOKENS_FIX = (
     "to give a model more tokens, keep its own tokenizer and --set 'new_tokens.tokens=[TOKEN, TOKEN]'"
 )
 """The advice for a tokenizer that is larger than its model's."""
 _MAX_SHOWN = 8
+_SPACE_MARKS = ("Ġ", "▁")
+"""A space, as byte-level and SentencePiece vocabularies spell it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,7 +46,7 @@ class NewTokens:
             raise ConfigError(
                 "a token is listed as ordinary and as special",
                 where="tokens",
-                got=_show(sorted(both)),
+                got=show_tokens(sorted(both)),
                 fix="keep it in one of the lists",
             )
 
@@ -87,7 +89,7 @@ def add_tokens(old: Tokenizer, new: NewTokens) -> GrownTokenizer:
         raise ConfigError(
             "no token is new: the tokenizer has them all",
             where="new_tokens",
-            got=_show(known),
+            got=show_tokens(known),
             fix="leave new_tokens out",
         )
     entries = _make_entries(content, new, texts, first_id)
@@ -174,8 +176,8 @@ def _check_entries(grown: Tokenizer, ids: Mapping[str, int], pieces: Mapping[int
         raise ConfigError(
             "this tokenizer cannot decode these tokens to their text",
             where="new_tokens",
-            expected=_show(wrong),
-            got=_show([decoded[text] for text in wrong]),
+            expected=show_tokens(wrong),
+            got=show_tokens([decoded[text] for text in wrong]),
             fix=f"write a token as a text has it; a word with accents needs its space: ' {wrong[0]}'",
         )
     if moved := [text for text in ids if backend.token_to_id(text) != ids[text]]:
@@ -202,6 +204,8 @@ def _warn(old: Tokenizer, grown: Tokenizer, new: NewTokens, known: Mapping[str, 
         "these tokens end in white space, so they are found only before it": [
             text for text in ordinary if text.strip() and text != text.rstrip()
         ],
+        "this tokenizer keeps a space with the word after it, so these words would leave it as a token of "
+        "its own; write each with a leading space": _find_bare_words(grown, ordinary),
         "this tokenizer changes the spaces around these tokens": [
             text for text in ordinary if _round_trip(grown, text) != _round_trip(old, text)
         ],
@@ -210,14 +214,30 @@ def _warn(old: Tokenizer, grown: Tokenizer, new: NewTokens, known: Mapping[str, 
             text for text in special if text not in old.special.chat_template
         ],
     }
-    return tuple(f"{words}: {_show(texts)}" for words, texts in groups.items() if texts)
+    return tuple(f"{words}: {show_tokens(texts)}" for words, texts in groups.items() if texts)
+
+
+def _find_bare_words(grown: Tokenizer, texts: Sequence[str]) -> list[str]:
+    """Return the words that lack the leading space of the tokenizer's own, if they are most of ``texts``."""
+    listed = set(texts)
+    # Scripts without case, such as Chinese, often have no spaces between their words.
+    words = [text for text in texts if text.isalpha() and text.lower() != text.upper()]
+    words = [word for word in words if f" {word}" not in listed]
+    if 2 * len(words) <= len(texts):
+        return []
+    has_spaced_words = any(
+        token.startswith(_SPACE_MARKS) and token[1:].isalpha() for token in grown.backend().get_vocab()
+    )
+    before_word = grown.encode(f"a {words[0]}")[-2:-1]
+    return words if has_spaced_words and not grown.decode(before_word).strip() else []
 
 
 def _round_trip(tokenizer: Tokenizer, token: str) -> str:
     return tokenizer.decode(tokenizer.encode_spans(f"a {token}, b")[0])
 
 
-def _show(texts: Iterable[str]) -> str:
+def show_tokens(texts: Iterable[str]) -> str:
+    """Return the first tokens in quotes, which show their spaces, and the number of the others."""
     listed = list(texts)
     more = f" and {len(listed) - _MAX_SHOWN:,} more" if len(listed) > _MAX_SHOWN else ""
     return ", ".join(map(repr, listed[:_MAX_SHOWN])) + more

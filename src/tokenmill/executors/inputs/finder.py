@@ -169,7 +169,7 @@ class InputFinder:
         files = list_input(url)
         exists = bool(files) or (not storage.is_hub(place) and storage.exists(place))
         if result := result_named(location, is_path=exists):
-            found = find_result(result, where, lambda new: spell(new + options))
+            found = find_result(result, where, lambda new: spell(new + options), name)
             if options:
                 return self._url(name, _files_of_result(found, where) + options, where, spell)
             self.results[storage.absolute(result)] = found

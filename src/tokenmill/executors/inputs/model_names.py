@@ -11,7 +11,15 @@ from tokenmill.errors import InputError, MissingExtraError, NetworkError
 if TYPE_CHECKING:
     from tokenmill.object_store.hub_download import HubModel
 
-__all__ = ["describe_commit", "download_hub_file", "downloaded", "hub_name", "open_hub_model", "path_or_hub"]
+__all__ = [
+    "describe_commit",
+    "download_hub_file",
+    "downloaded",
+    "hub_name",
+    "name_in_transformers",
+    "open_hub_model",
+    "path_or_hub",
+]
 
 _WORD = r"[A-Za-z0-9_][A-Za-z0-9_.-]*"
 _NAME = re.compile(rf"((?:{_WORD}/)?{_WORD})(?:@({_WORD}))?((?:/{_WORD})+\.gguf)?")
@@ -166,6 +174,20 @@ def describe_commit(url: str) -> str:
     from tokenmill.object_store import hub_cache
 
     return open_hub_model(url).url if storage.is_hub(url) else hub_cache.url_of_snapshot(url) or url
+
+
+def name_in_transformers(folder_url: str) -> dict[str, str]:
+    """Return the ``name`` and any ``revision`` by which transformers loads a folder; empty if it cannot.
+
+    >>> name_in_transformers("hf://team/small@12fd"), name_in_transformers("s3://models/small")
+    ({'name': 'team/small', 'revision': '12fd'}, {})
+    """
+    from tokenmill.object_store import hub, hub_cache
+
+    url = hub_cache.url_of_snapshot(folder_url) or folder_url
+    if storage.is_hub(url) and not (place := hub.HubPath.of(url)).path and not place.is_dataset:
+        return {"name": place.repository} | ({"revision": place.revision} if place.revision else {})
+    return {"name": str(storage.local_path(folder_url))} if storage.is_local(folder_url) else {}
 
 
 def open_hub_model(url: str) -> "HubModel":

@@ -12,12 +12,13 @@ from collections.abc import Callable, Iterable, Sequence
 
 from tokenmill import storage
 from tokenmill.errors import InputError
+from tokenmill.executors.inputs.downloads import MODEL_INPUTS
 from tokenmill.executors.job import Result
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.quota.marks import refuse_released
 from tokenmill.executors.run_state import driver_of, folders_of
 
-__all__ = ["results_of"]
+__all__ = ["merge_command", "merge_command_of_run", "results_of"]
 
 FormatOption = Callable[[str], str]
 """Returns the command-line option that replaces the given path by another one."""
@@ -25,6 +26,9 @@ _RESULT = re.compile(r"(.+):([\w-]+)(?:\.([^/.*?]*))?")
 _LATEST = re.compile(r"(.+)/latest/([\w-]+)/([^/*?\[]+)/*")
 _JOB_FOLDER = re.compile(r"(.+)/jobs/([\w-]{1,64})-[0-9a-f]{10}(?=/|$)")
 _MAX_CANDIDATES = 5
+_INPUTS_WITH_TOKENIZER = ("model", "checkpoint")
+"""Inputs whose checkpoint needs the recipe's input ``tokenizer`` too."""
+_SIDE_PORTS = ("metrics", "adapter")
 
 
 def result_named(text: str, *, is_path: bool) -> str:
@@ -39,13 +43,14 @@ def result_named(text: str, *, is_path: bool) -> str:
     return text if not is_path and _RESULT.fullmatch(text) else ""
 
 
-def find_result(text: str, where: str, spell: FormatOption) -> Result:
+def find_result(text: str, where: str, spell: FormatOption, name: str = "") -> Result:
     """The current result of ``RUN:job.port``.
 
     Args:
         text: returned by ``result_named``.
         where: the input of the recipe.
         spell: option for another path, for fixes.
+        name: the name of the input, by which a fix chooses a missing port.
 
     Raises:
         InputError: there is no such run, job or port, or the job is not complete.
@@ -71,14 +76,15 @@ def find_result(text: str, where: str, spell: FormatOption) -> Result:
         folder = folders[job]
         refuse_released(folder.url, port, where)
         return Result(folder=folder.url, identity=str(folder.record["identity"]), port=port)
-    known = [f"{job}.{name}" for name in ports] or results_of(folders.values())
+    known = [f"{job}.{each}" for each in ports] or results_of(folders.values())
+    fitting = _find_fitting(name, known) if ports and not port else ""
     wrong = f"job {job!r} that wrote to a port {port!r}" if job in folders else f"job {job!r}"
     raise InputError(
         f"the run has no {wrong}" if port else "the port is missing",
         where=f"{where}, run {run}",
         expected=", ".join(known) or "a job that is complete",
         got=text,
-        fix=spell(f"{run}:{_closest(f'{job}.{port}', known)}") if known else "",
+        fix=spell(f"{run}:{fitting or _closest(f'{job}.{port}', known)}") if known else "",
     )
 
 
@@ -108,14 +114,13 @@ def refuse_mixed(name: str, path: str, urls: Iterable[str], where: str, spell: F
     if (run != asked or any(match[1] == run for match in matches.values())) and _is_run(run):
         of_run = folders_of(run)
         known = results_of(of_run.values())
-        near = _closest(f"{list(of_run)[-1]}.{name}", known) if known else ""
         run = run.removeprefix(here)
         raise InputError(
             "the folder of a run mixes the results and records of all its jobs",
             where=where,
             expected=f"the result of one job: {', '.join(known) or 'none is complete'}",
             got=path,
-            fix=spell(f"{run}:{near}") if near else f"tokenmill resume {shlex.quote(run)}",
+            fix=_suggest_result(name, run, known, spell) if known else f"tokenmill resume {shlex.quote(run)}",
         )
     jobs: dict[tuple[str, str], list[str]] = {}
     for folder, match in matches.items():
@@ -130,6 +135,75 @@ def refuse_mixed(name: str, path: str, urls: Iterable[str], where: str, spell: F
                 got="\n       ".join([f"{path}, which has files of", *folders]),
                 fix=f"{spell(current)} for the current result, or name one folder",
             )
+
+
+def merge_command(model: str, adapter: str, tokenizer: str = "") -> str:
+    """Return the command that merges an adapter into a model, in the run ``runs/merged``."""
+    words = ["tokenmill", "run", "merge-adapter", "--run-dir", "runs/merged"]
+    for name, value in {"model": model, "adapter": adapter, "tokenizer": tokenizer}.items():
+        if value:
+            words += ["--set", f"inputs.{name}={value}"]
+    return shlex.join(words)
+
+
+def merge_command_of_run(run: str, results: Sequence[str]) -> str:
+    """Return the command that merges a run's adapter; empty unless its last training wrote only that.
+
+    Args:
+        run: the folder of the run.
+        results: its ``job.port``, in order of the jobs.
+    """
+    adapter = _last_with_port(results, "adapter")
+    model = _last_with_port(results, "checkpoint")
+    jobs = [result.partition(".")[0] for result in results]
+    if not adapter or (
+        model and jobs.index(model.partition(".")[0]) >= jobs.index(adapter.partition(".")[0])
+    ):
+        return ""
+    tokenizer = _last_with_port(results, "tokenizer")
+    return merge_command(
+        f"{run}:{model}" if model else "BASE_MODEL",
+        f"{run}:{adapter}",
+        f"{run}:{tokenizer}" if tokenizer else "",
+    )
+
+
+def _suggest_result(name: str, run: str, results: Sequence[str], spell: FormatOption) -> str:
+    """Return the fix for a run's folder that was given as the input ``name``."""
+    wants_checkpoint = _fitting_ports(name)[0] == "checkpoint"
+    if wants_checkpoint and (merge := merge_command_of_run(run, results)):
+        return f"its training wrote only an adapter: {merge}; then {spell('runs/merged:merge.checkpoint')}"
+    fitting = _find_fitting(name, results)
+    if not fitting:
+        return "name a run that has written a model" if wants_checkpoint else spell(f"{run}:JOB.PORT")
+    fix = spell(f"{run}:{fitting}")
+    tokenizer = _last_with_port(results, "tokenizer")
+    if name in _INPUTS_WITH_TOKENIZER and fitting.endswith(".checkpoint") and tokenizer:
+        fix += f" --set {shlex.quote(f'inputs.tokenizer={run}:{tokenizer}')}"
+    return fix
+
+
+def _fitting_ports(name: str) -> tuple[str, ...]:
+    """Return the ports that an input of this name can read, the likeliest first."""
+    if name in MODEL_INPUTS and name != "reward_model":
+        return ("checkpoint", "model")
+    return (name, "tokenizer") if name.endswith("_tokenizer") else (name,)
+
+
+def _find_fitting(name: str, results: Sequence[str]) -> str:
+    """Return the last of some ``job.port`` that fits the input ``name``; empty if none does."""
+    for port in _fitting_ports(name):
+        if result := _last_with_port(results, port):
+            return result
+    # Data goes by many names, but these ports fit only an input of their own name.
+    others = [result for result in results if result.partition(".")[2] not in _SIDE_PORTS]
+    if name in MODEL_INPUTS or not others:
+        return ""
+    return _closest(f"{others[-1].partition('.')[0]}.{name}", others)
+
+
+def _last_with_port(results: Sequence[str], port: str) -> str:
+    return next((result for result in reversed(results) if result.partition(".")[2] == port), "")
 
 
 def _port_of(parents: Iterable[str], folders: Sequence[str], name: str) -> str:

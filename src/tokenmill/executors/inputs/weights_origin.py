@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.executors.inputs.model_names import describe_commit
-from tokenmill.executors.inputs.other_runs import results_of
+from tokenmill.executors.inputs.other_runs import merge_command, results_of
 from tokenmill.executors.run_state import folders_of
 
 __all__ = ["WeightsOrigin", "find_origin", "refuse_adapter"]
@@ -71,7 +71,7 @@ def find_origin(place: str, url: str, port: str = "checkpoint") -> WeightsOrigin
         return WeightsOrigin(
             description=description,
             caveat=f"the later job {adapters[-1].partition('.')[0]} has written only an adapter",
-            fix=_merge_command(f"{run}:{job}.{port}", f"{run}:{adapters[-1]}", _last_tokenizer(run)),
+            fix=merge_command(f"{run}:{job}.{port}", f"{run}:{adapters[-1]}", _last_tokenizer(run)),
         )
     return WeightsOrigin(description=description)
 
@@ -85,8 +85,10 @@ def refuse_adapter(url: str, place: str) -> None:
         return
     config = storage.read_json(storage.join(url, _ADAPTER_CONFIG))
     base = config.get("base_model_name_or_path") if isinstance(config, dict) else None
+    if base and config.get("revision") and not storage.exists(storage.absolute(str(base))):
+        base = f"{base}@{config['revision']}"
     is_typed = storage.is_hub(url) or storage.absolute(place).rstrip("/") == url.rstrip("/")
-    command = _merge_command(str(base or "BASE_MODEL"), place if is_typed else url)
+    command = merge_command(str(base or "BASE_MODEL"), place if is_typed else url)
     raise InputError(
         "an adapter is no whole model",
         where=place,
@@ -94,14 +96,6 @@ def refuse_adapter(url: str, place: str) -> None:
         got=f"a LoRA adapter of {base}" if base else "a LoRA adapter",
         fix=f"{command}; then name runs/merged as the model",
     )
-
-
-def _merge_command(model: str, adapter: str, tokenizer: str = "") -> str:
-    words = ["tokenmill", "run", "merge-adapter", "--run-dir", "runs/merged"]
-    for name, value in {"model": model, "adapter": adapter, "tokenizer": tokenizer}.items():
-        if value:
-            words += ["--set", f"inputs.{name}={value}"]
-    return shlex.join(words)
 
 
 def _last_tokenizer(run: str) -> str:

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint
+from tokenmill.checkpoint_index import ORIGIN_KEY
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
@@ -261,7 +262,9 @@ class _Quantiser:
             shards.append(
                 checkpoint.write_shard(self._folder, len(shards), {key: Box.whole(source.read(key).float())})
             )
-        extra = {key: value for key, value in source.state.extra.items() if key != MULTIMODAL_KEY}
+        extra = {
+            key: value for key, value in source.state.extra.items() if key not in (MULTIMODAL_KEY, ORIGIN_KEY)
+        }
         extra["gptq"] = {"bits": config.bits, "group_size": config.group_size}
         checkpoint.write_index(self._folder, replace(source.state, extra=extra), shards)
         saved = checkpoint.open_folder(self._folder)

@@ -72,12 +72,13 @@ class HfModel:
     Attributes:
         config: model config.
         seq_len: training sequence length.
+        folder_url: the folder, as it was given.
         has_score: it is a reward model, whose output layer is ``score.weight``.
         is_multimodal: the folder holds the model as the text decoder of a multimodal one.
     """
 
     def __init__(self, folder_url: str) -> None:
-        self._url = folder_url
+        self.folder_url = folder_url
         where = storage.join(folder_url, CONFIG_NAME)
         content = read_hf_config(where)
         weights: WeightSource
@@ -128,18 +129,18 @@ class HfModel:
         if self._is_quantized:  # AutoGPTQ stored a bias of zeros for every packed layer that has none
             biases = {name for name in self._names - table.keys() if name.endswith(".bias")}
             self._names -= {name for name in biases if not self._weights.read(name).any()}
-        check_names(self._names, table, where=self._url)
+        check_names(self._names, table, where=self.folder_url)
         if self._left_out:
             _log.warning(
-                "%s: only the text decoder is read, without %s", self._url, " and ".join(self._left_out)
+                "%s: only the text decoder is read, without %s", self.folder_url, " and ".join(self._left_out)
             )
-        yield from assemble_parameters(table, shapes, self._weights.read, where=self._url)
+        yield from assemble_parameters(table, shapes, self._weights.read, where=self.folder_url)
 
     def _check_score(self) -> None:
         if (num_labels := len(self._weights.read(_SCORE))) != 1:
             raise FormatError(
                 "a classifier with several outputs is no reward model",
-                where=f"{self._url}, {_SCORE}",
+                where=f"{self.folder_url}, {_SCORE}",
                 expected="num_labels 1",
                 got=str(num_labels),
                 fix="call it from a reward function: {kind: function, function: MODULE.NAME}",
@@ -150,11 +151,13 @@ class HfModel:
         head = self._head
         if head not in self._names or embedding not in self._names:
             return
-        stored = check_finite(self._weights.read(head), where=f"{self._url}, {head}")  # NaN equals nothing
+        stored = check_finite(
+            self._weights.read(head), where=f"{self.folder_url}, {head}"
+        )  # NaN equals nothing
         if not torch.equal(stored, self._weights.read(embedding)):
             raise FormatError(
                 "the embeddings are tied, but the stored output layer differs",
-                where=f"{self._url}, {head}",
+                where=f"{self.folder_url}, {head}",
                 expected=f"the values of {embedding}",
                 got="different values",
                 fix=f"to use it set tie_word_embeddings to false in {CONFIG_NAME}; else remove it",

@@ -60,7 +60,12 @@ def read_config(theirs: Mapping[str, Any], *, where: str) -> tuple[TransformerCo
     name = theirs.get("model_type")
     if name not in FAMILIES:
         raise FormatError(
-            "a model of an unknown family", where=where, expected=", ".join(FAMILIES), got=str(name)
+            "a model of an unknown family",
+            where=where,
+            expected=", ".join(FAMILIES),
+            got=str(name),
+            fix="choose a model of a family in docs/model-families.md; to evaluate this one, serve it with "
+            "another program and give its endpoint (docs/evaluation.md)",
         )
     family = FAMILIES[str(name)]
     theirs = _with_llama_keys(theirs, family)

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from tokenmill import checkpoint
 from tokenmill.checkpoint import Checkpoint, State
-from tokenmill.checkpoint_index import CONTEXT_KEY, NEW_TOKENS_KEY
+from tokenmill.checkpoint_index import CONTEXT_KEY, NEW_TOKENS_KEY, ORIGIN_KEY
 from tokenmill.errors import IdentityError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import (
@@ -32,7 +32,7 @@ from tokenmill.models.huggingface.convert import MULTIMODAL_KEY, shapes_of
 from tokenmill.models.origins import check_model_inputs, model_at
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.files import load_tokenizer
-from tokenmill.tokens.new_tokens import GrownTokenizer, NewTokens, add_tokens
+from tokenmill.tokens.new_tokens import GrownTokenizer, NewTokens, add_tokens, show_tokens
 from tokenmill.tokens.origins import grown_tokenizer_at
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.masters import exact_name
@@ -42,7 +42,7 @@ __all__ = ["SHARD_BYTES", "grow_model", "run"]
 
 SHARD_BYTES = 1_000_000_000
 """Bytes of weights per file of a grown checkpoint; this much is held in memory."""
-_KEPT_KEYS = ("config", CONTEXT_KEY, MULTIMODAL_KEY)
+_KEPT_KEYS = ("config", CONTEXT_KEY, MULTIMODAL_KEY, ORIGIN_KEY)
 _MAX_SHOWN = 20
 
 
@@ -109,7 +109,11 @@ def _describe_growth(grown: GrownTokenizer, num_rows: int) -> str:
     rows = f"grows from {num_rows:,} to {vocab_size:,}"
     if vocab_size == num_rows:
         rows = f"stays {num_rows:,}, since it was padded"
-    return f"{len(grown.pieces):,} new, from id {min(grown.pieces):,}; the model's vocab_size {rows}"
+    added = grown.tokenizer.backend().get_added_tokens_decoder()
+    shown = show_tokens(added[token_id].content for token_id in grown.pieces)
+    return (
+        f"{len(grown.pieces):,} new ({shown}), from id {min(grown.pieces):,}; the model's vocab_size {rows}"
+    )
 
 
 def _plan_tokenizer(config: NewTokens, request: EstimateRequest) -> GrownTokenizer | None:
@@ -160,7 +164,8 @@ def run(config: NewTokens, task: Task) -> None:
     for warning in grown.warnings:
         task.log.warning("%s", warning)
     if grown.warnings:
-        task.report.note(f"Warnings of {task.job.name}", ". ".join(grown.warnings))
+        sentences = [f"{warning[0].upper()}{warning[1:]}." for warning in grown.warnings]
+        task.report.note(f"Warnings of {task.job.name}", *sentences, kind="warning")
     rows = [
         [token_id, repr(grown.tokenizer.token(token_id)), " ".join(map(old.token, ids))]
         for token_id, ids in list(grown.pieces.items())[:_MAX_SHOWN]

@@ -23,7 +23,9 @@ from torch import Tensor
 
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint, State
+from tokenmill.checkpoint_index import ORIGIN_KEY
 from tokenmill.errors import IdentityError, InputError
+from tokenmill.executors.inputs.model_names import name_in_transformers
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.estimate import checker
 from tokenmill.executors.ports import Ports, ports, role
@@ -170,6 +172,8 @@ def _imported(
         extra["tokenizer_sha256"] = tokenizer.sha256
     if isinstance(model, HfModel) and model.is_multimodal:
         extra[MULTIMODAL_KEY] = True
+    if isinstance(model, HfModel) and (origin := name_in_transformers(model.folder_url)):
+        extra[ORIGIN_KEY] = origin
     state = State(step=0, consumed_tokens=0, model=asdict(model.config), extra=extra)
     exact, dtype = exact_names_of(model.config), getattr(torch, dtype_name)
     weights = (

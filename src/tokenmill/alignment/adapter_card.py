@@ -1,0 +1,53 @@
+"""The model card of an exported adapter, which shows how PEFT loads it."""
+
+import json
+from collections.abc import Mapping
+from pathlib import PurePath
+
+from tokenmill.alignment.adapters import CONFIG_NAME, WEIGHTS_NAME
+from tokenmill.alignment.new_tokens import TOKENS_NAME
+from tokenmill.tokens.special import parse_companion
+
+__all__ = ["build_card"]
+
+_RESIZE = """\
+if len(tokenizer) > model.get_input_embeddings().num_embeddings:  # the adapter has new tokens
+    model.resize_token_embeddings(len(tokenizer))
+"""
+
+
+def build_card(files: Mapping[str, bytes], where: str) -> bytes:
+    """Return the ``README.md`` for an adapter's files, given by name; raises FormatError if it is damaged."""
+    options = parse_companion(CONFIG_NAME, files[CONFIG_NAME], where)
+    base = str(options.get("base_model_name_or_path") or "")
+    arguments = json.dumps(base or "BASE_MODEL", ensure_ascii=False)
+    if revision := options.get("revision"):
+        arguments += f", revision={json.dumps(revision)}"
+    loader = "AutoModelForImageTextToText" if _is_multimodal(files[WEIGHTS_NAME]) else "AutoModelForCausalLM"
+    # The Hub refuses a card whose base_model is a path.
+    metadata = f"base_model: {base}\n" if base and not PurePath(base).is_absolute() else ""
+    subject = f"`{base}`" if base else "BASE_MODEL, a Hugging Face folder of the model that it was trained on"
+    resize = _RESIZE if TOKENS_NAME in files else ""
+    return f"""---
+library_name: peft
+{metadata}tags: [lora]
+---
+
+A LoRA adapter for {subject}.
+Exported with tokenmill.
+
+```python
+from peft import PeftModel
+from transformers import {loader}, AutoTokenizer
+
+tokenizer = AutoTokenizer.from_pretrained("PATH_OF_THIS_FOLDER")
+model = {loader}.from_pretrained({arguments})
+{resize}model = PeftModel.from_pretrained(model, "PATH_OF_THIS_FOLDER")
+```
+""".encode()
+
+
+def _is_multimodal(weights: bytes) -> bool:
+    """Return whether the header of a safetensors file names the decoder of a multimodal model."""
+    header_bytes = int.from_bytes(weights[:8], "little")
+    return b".language_model." in weights[8 : 8 + header_bytes]
