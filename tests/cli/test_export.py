@@ -141,6 +141,8 @@ def test_a_run_given_as_a_model_is_answered_with_its_checkpoint(made):
     assert f"fix: --set {fitting[0]} --set {fitting[1]}" in plan_sft(made, f"inputs.model={made}/full")
     assert f"fix: --set {fitting[0]}" in plan_sft(made, f"inputs.model={made}/full:sft")
     assert "only an adapter: tokenmill run merge-adapter" in plan_sft(made, f"inputs.model={made}/lora")
+    said = invoke("plan", "chat", "--run-dir", made / "next", f"--set=inputs.model={made}/full", code=1)
+    assert f"tokenmill export {made}/full FOLDER; then --set inputs.model=FOLDER" in said
     plan_sft(made, *fitting, "jobs.examples.config.chat_template=plain", code=0)
 
 

@@ -43,7 +43,7 @@ def build_recipe(draft: RecipeDraft) -> Recipe:
     """
     checked = {name: _check_job(name, job, draft.place.at("jobs", name)) for name, job in draft.jobs.items()}
     _check_names(checked, draft.inputs)
-    finder = InputFinder(draft.need_inputs, draft.place)
+    finder = InputFinder(draft.need_inputs, draft.place, _find_imported(draft))
     inputs = {
         # Errors name the input as the user wrote it, without the prefix that a pass gave it.
         name: finder.urls(name.removeprefix(given_tokenizer.PREFIX), value)
@@ -62,6 +62,14 @@ def build_recipe(draft: RecipeDraft) -> Recipe:
         results=finder.results,
         budget=draft.budget_split,
     )
+
+
+def _find_imported(draft: RecipeDraft) -> list[str]:
+    """Return the inputs that the recipe's own jobs import; an added import gives way to a checkpoint."""
+    sources = {
+        job: draft.inputs_of(job).get("model", "") for job in draft.jobs if draft.role_of(job) == "import"
+    }
+    return [source for job, source in sources.items() if job != f"import-{source}"]
 
 
 def build_job(name: str, mapping: JobValues, place: Place) -> Job:

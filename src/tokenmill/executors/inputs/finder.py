@@ -6,7 +6,7 @@ import functools
 import re
 import shlex
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -111,11 +111,14 @@ def _refuse_unfetched(url: str, where: str) -> None:
 class InputFinder:
     """Resolves the inputs of a recipe, which must exist if ``is_needed``.
 
+    ``imported`` names the inputs that take only an external model.
+
     Attributes:
         results: ``RUN:job.port`` -> result, for the inputs resolved so far.
     """
 
-    def __init__(self, is_needed: bool, place: Place) -> None:
+    def __init__(self, is_needed: bool, place: Place, imported: Collection[str] = ()) -> None:
+        self._imported = imported
         self.results: dict[str, Result] = {}
         self._is_needed, self._place = is_needed, place
 
@@ -195,5 +198,7 @@ class InputFinder:
             raise InputError(
                 f"the input {name!r} is empty", where=where, got=f"{url}: {len(files)} files, 0 bytes"
             )
-        refuse_mixed(name, location, [file.url for file in files], where, spell)
+        refuse_mixed(
+            name, location, [file.url for file in files], where, spell, is_imported=name in self._imported
+        )
         return url

@@ -93,7 +93,9 @@ def results_of(folders: Iterable[JobFolder]) -> list[str]:
     return [f"{folder.job.name}.{port}" for folder in folders for port in _ports(folder) or ()]
 
 
-def refuse_mixed(name: str, path: str, urls: Iterable[str], where: str, spell: FormatOption) -> None:
+def refuse_mixed(
+    name: str, path: str, urls: Iterable[str], where: str, spell: FormatOption, *, is_imported: bool = False
+) -> None:
     """Refuse files of two identities of one job, and the folder of a run as a whole.
 
     Args:
@@ -102,6 +104,7 @@ def refuse_mixed(name: str, path: str, urls: Iterable[str], where: str, spell: F
         urls: its files.
         where: where it was given.
         spell: option for another path, for fixes.
+        is_imported: the input takes only an external model, not a checkpoint.
 
     Raises:
         InputError: results of several configs or jobs are mixed.
@@ -115,12 +118,15 @@ def refuse_mixed(name: str, path: str, urls: Iterable[str], where: str, spell: F
         of_run = folders_of(run)
         known = results_of(of_run.values())
         run = run.removeprefix(here)
+        fix = _suggest_result(name, run, known, spell) if known else f"tokenmill resume {shlex.quote(run)}"
+        if known and is_imported:
+            fix = f"tokenmill export {shlex.quote(run)} FOLDER; then {spell('FOLDER')}"
         raise InputError(
             "the folder of a run mixes the results and records of all its jobs",
             where=where,
             expected=f"the result of one job: {', '.join(known) or 'none is complete'}",
             got=path,
-            fix=_suggest_result(name, run, known, spell) if known else f"tokenmill resume {shlex.quote(run)}",
+            fix=fix,
         )
     jobs: dict[tuple[str, str], list[str]] = {}
     for folder, match in matches.items():

@@ -151,9 +151,8 @@ class HfModel:
         head = self._head
         if head not in self._names or embedding not in self._names:
             return
-        stored = check_finite(
-            self._weights.read(head), where=f"{self.folder_url}, {head}"
-        )  # NaN equals nothing
+        # NaN equals nothing.
+        stored = check_finite(self._weights.read(head), where=f"{self.folder_url}, {head}")
         if not torch.equal(stored, self._weights.read(embedding)):
             raise FormatError(
                 "the embeddings are tied, but the stored output layer differs",
