@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 from urllib.request import ProxyHandler, Request, build_opener
 
 import numpy as np
@@ -277,7 +278,9 @@ def _stored(sizes: TransformerConfig) -> Any:
 def _loaded(sizes: TransformerConfig, world: World | None = None, **options: Any) -> Engine:
     """Engine as the commands load it, with the default device and dtype."""
     config = resolve_engine(EngineConfig(seq_len=8192, **options))
-    return checkpoint_engine(_stored(sizes), config, world, where="model")
+    # The stored tensors are never written, so they may hold anything.
+    with mock.patch("tokenmill.inference.stored_weights.check_finite", lambda weight, **_: weight):
+        return checkpoint_engine(_stored(sizes), config, world, where="model")
 
 
 def _decoding(batcher: Batcher, count: int, length: int) -> None:
