@@ -14,7 +14,6 @@ from tokenmill.cli.estimates import (
     print_estimates,
     quiet_estimates,
 )
-from tokenmill.cli.pilot import run_pilot, show_prediction
 from tokenmill.cli.placement import PlacementOptions, make_executor
 from tokenmill.cli.plan_view import show_plan
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
@@ -61,6 +60,8 @@ def plan(
         show_plan(output, loaded, run_dir, make_executor(placement, only_look=True), foresight.hardware)
         return
     download_models(loaded, run_dir)
+    from tokenmill.cli.pilot import run_pilot, show_prediction  # deferred: it imports the whole driver
+
     found = run_pilot(loaded, run_dir, rehearsal.pilot_share, placement, output)
     if rehearsal.simulate:
         sizes = {name: job.size for name, job in found.jobs.items()}
