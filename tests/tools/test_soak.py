@@ -32,17 +32,17 @@ def test_a_plan_has_every_kind_and_follows_its_seed() -> None:
     assert plan_faults(["time_limit"], 2, seed=0) == ["time_limit"] * 2
 
 
-def test_the_default_plan_has_25_faults_with_alerts_and_needs_no_guard(tmp_path: Path) -> None:
+def test_the_default_plan_has_27_faults_and_needs_no_guard(tmp_path: Path) -> None:
     plan = plan_faults(DEFAULT_KINDS, runpy.run_path(str(TOOLS / "faults/soak"))["NUM_FAULTS"], seed=0)
-    assert sorted(name for name in plan if not KINDS[name].alerts) == ["login_reboot", "slurmctld_reboot"]
+    assert plan[:2] == ["changed_source", "login_reboot"]
     assert (len(plan), plan.count("loss_spike")) == (27, 0)
     for spikes in ([], [5]):
         recipe = yaml.safe_load(write_recipe(tmp_path / str(len(spikes)), "entry", 10, spikes).read_text())
         assert ("guard" in recipe["jobs"]["train"]["config"]) == bool(spikes)
 
 
-def test_a_kind_has_alerts_or_a_reason_for_none() -> None:
-    assert all(bool(kind.alerts) != bool(kind.why_silent) for kind in KINDS.values())
+def test_every_kind_has_alerts() -> None:
+    assert all(kind.alerts for kind in KINDS.values())
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from faults.soak_observers import Webhook
+from faults.soak_observers import HOST, Webhook
 from lib.hosts import QueuedJob
 from lib.long_run import HOME, LongRun, Step, StuckError
 
@@ -18,6 +18,8 @@ __all__ = ["DEFAULT_KINDS", "KINDS", "LOSS_SPIKE", "Kind", "World", "plan_faults
 STORAGE_SECONDS = 60.0
 QUOTA_SECONDS = 15.0
 REBOOT_SECONDS = 5.0
+SLURMCTLD_REBOOT_SECONDS = 90.0
+"""Long enough for an alert, as the reboot of a real server is."""
 MAX_SLOW_SECONDS = 45.0
 LOSS_SPIKE = "loss_spike"
 
@@ -151,22 +153,24 @@ def changed_source(world: World) -> str:
 # login hosts, the controller and the scheduler
 
 
-def _reboot(world: World, host: str) -> str:
+def _reboot(world: World, host: str, seconds: float) -> str:
     world.run.hosts.crash(host)
-    time.sleep(REBOOT_SECONDS)
+    time.sleep(seconds)
     world.run.hosts.boot(host)
     world.webhook.start()
     return host
 
 
 def login_reboot(world: World) -> str:
-    """The login host with the webhook reboots."""
-    return _reboot(world, "login2")
+    """The login host with the user's terminal, and so with the driver, reboots; it has the webhook too."""
+    _reboot(world, HOST, REBOOT_SECONDS)
+    world.job("job")
+    return HOST
 
 
 def slurmctld_reboot(world: World) -> str:
-    """The login host with slurmctld, on which the run was started, reboots."""
-    return _reboot(world, "login")
+    """The login host with slurmctld reboots."""
+    return _reboot(world, "login", SLURMCTLD_REBOOT_SECONDS)
 
 
 def killed_controller(world: World) -> str:
@@ -222,17 +226,14 @@ class Kind:
 
     inject: Callable[[World], str] | None
     """None: the fault is in the data."""
-    alerts: tuple[str, ...] = ()
+    alerts: tuple[str, ...]
     """Each must arrive; ``a|b``: one of the two."""
-    why_silent: str = ""
-    """Reason for which there is no alert; the run must then keep its attempt and its controller."""
     is_repeated: bool = False
     """It is short enough to fill the plan."""
     num_steps: int = 30
     """Steps that the gang may make during it, which the training must have left."""
 
 
-_NO_PROCESS = "no process of the run is on this host"
 KINDS = {
     "killed_rank": Kind(inject=killed_rank, alerts=("restart",), is_repeated=True),
     "frozen_rank": Kind(inject=frozen_rank, alerts=("stall", "restart"), is_repeated=True),
@@ -244,10 +245,8 @@ KINDS = {
     "storage_away": Kind(inject=storage_away, alerts=("storage_outage",), num_steps=170),
     "full_quota": Kind(inject=full_quota, alerts=("low_disk|storage_outage",)),
     "changed_source": Kind(inject=changed_source, alerts=("code_changed",)),
-    "login_reboot": Kind(inject=login_reboot, why_silent=f"{_NO_PROCESS}, only the webhook"),
-    "slurmctld_reboot": Kind(
-        inject=slurmctld_reboot, why_silent=f"{_NO_PROCESS}, and jobs outlive slurmctld"
-    ),
+    "login_reboot": Kind(inject=login_reboot, alerts=("driver_lost",), num_steps=180),
+    "slurmctld_reboot": Kind(inject=slurmctld_reboot, alerts=("scheduler_outage",), num_steps=260),
     "killed_controller": Kind(inject=killed_controller, alerts=("restart",), num_steps=80),
     "controller_crash": Kind(inject=controller_crash, alerts=("restart",), num_steps=80),
     "time_limit": Kind(inject=time_limit, alerts=("restart",), num_steps=100),
@@ -263,7 +262,8 @@ def plan_faults(kinds: Sequence[str], num_faults: int, seed: int) -> list[str]:
     """Return the kinds of the faults in their order: each kind once, then short ones at random.
 
     A second loss spike is the first repetition, since it meets what the first has left. Changed source files
-    come first, so that every later start could import them.
+    come first, so that every later start could import them. The reboot of the driver's host follows, since
+    the controller that other faults hit exists only from then on.
     """
     generator = random.Random(seed)
     plan = generator.sample(list(kinds), min(len(kinds), num_faults))
@@ -272,4 +272,4 @@ def plan_faults(kinds: Sequence[str], num_faults: int, seed: int) -> list[str]:
     repeated = [name for name in kinds if KINDS[name].is_repeated] or list(kinds)
     plan += generator.choices(repeated, k=num_faults - len(plan))
     generator.shuffle(plan)
-    return sorted(plan, key=lambda name: name != "changed_source")
+    return sorted(plan, key=lambda name: (name != "changed_source", name != "login_reboot"))

@@ -14,7 +14,7 @@ from lib.hosts import ClusterError, QueuedJob
 from lib.long_run import HOME, POLL_SECONDS, LongRun, StuckError
 from lib.program import TOOLS
 
-__all__ = ["Reading", "StatusReader", "Webhook", "find_error", "longest_error"]
+__all__ = ["HOST", "Reading", "StatusReader", "Webhook", "find_error", "longest_error"]
 
 HOST = "login2"
 PORT = 8080

@@ -138,13 +138,24 @@ class LongRun:
 
     def start(self, *options: str) -> None:
         """Type the command that starts the run; raises StuckError if it fails."""
+        result = self.tokenmill("login", "user1", *self._run_words(), "--controller", "job", *options)
+        if result.returncode:
+            raise StuckError(f"tokenmill run failed:\n{result.stdout}{result.stderr}")
+
+    def start_in_terminal(self, host: str, *options: str) -> None:
+        """Type the command with its default, a driver that stays on the login host and ends with it."""
+        words = ["env", f"PYTHONPATH={HOME}/src", "tokenmill", *self._run_words(), *options]
+        with self.hosts.outside(f"{HOME}/terminal.log").open("wb") as log:
+            command = [*self.hosts.enter(host, "user1"), *words]
+            subprocess.Popen(command, env={"PATH": "/usr/bin:/bin"}, stdout=log, stderr=log)
+        self.wait_for("a first submission", self.hosts.queue, is_queued=False)
+
+    def _run_words(self) -> list[str]:
         words = ["run", "recipe.yaml", "--run-dir", self.url, "--executor", "slurm", "--site", "site.yaml"]
         settings: Mapping[str, Mapping[str, float]] = {"resources": RESOURCES, "config": TIME_SCALES}
         for part, values in settings.items():
             words += [f"--set=jobs.train.{part}.{name}={value}" for name, value in values.items()]
-        result = self.tokenmill("login", "user1", *words, "--controller", "job", *options)
-        if result.returncode:
-            raise StuckError(f"tokenmill run failed:\n{result.stdout}{result.stderr}")
+        return words
 
     def set_step_seconds(self, seconds: float) -> None:
         """Set the time that the stand-in GPU takes for a step."""
@@ -169,7 +180,9 @@ class LongRun:
         """Whether the training has published its outputs."""
         return any(self.folder.glob("jobs/train-*/manifest.json"))
 
-    def wait_for(self, what: str, check: Callable[[], object], seconds: float = WAIT_SECONDS) -> None:
+    def wait_for(
+        self, what: str, check: Callable[[], object], seconds: float = WAIT_SECONDS, *, is_queued: bool = True
+    ) -> None:
         """Wait until a check holds; raises StuckError if it does not in time, or the queue stays empty."""
         began = time.monotonic()
         last_queued = began
@@ -178,7 +191,7 @@ class LongRun:
             now = time.monotonic()
             if now - last_queued > 5 and self.hosts.queue() != []:
                 last_queued = now
-            if now - last_queued > 10:
+            if is_queued and now - last_queued > 10:
                 raise StuckError(f"the run has left the queue before {what}")
             if now - began > seconds:
                 raise StuckError(f"{seconds:.0f} s have passed without {what}")

@@ -3,12 +3,15 @@
 import signal
 import time
 from types import FrameType
+from typing import Annotated
+
+import typer
 
 from tokenmill import recipes, storage
 from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
 from tokenmill.cli.notifications import NotifyOptions, load_notify_options
 from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
-from tokenmill.cli.run import DriverArguments, drive_run, with_secrets
+from tokenmill.cli.run import DriverArguments, drive_run, leave_run, with_secrets
 from tokenmill.environment import variable
 from tokenmill.errors import IdentityError
 from tokenmill.executors.control.controller import check_kind, hand_over, with_standby
@@ -22,6 +25,9 @@ def drive(
     run_dir: RunArgument,
     controller: ControllerOption = "process",
     *,
+    detach: Annotated[
+        bool, typer.Option("--detach", help="Submit the controller as a job and return; retry nothing.")
+    ] = False,
     placement: PlacementOptions,
     telling: NotifyOptions,
     output: Output,
@@ -29,9 +35,14 @@ def drive(
     """Continue a run whose driver has ended; controller jobs run this command."""
     placement = load_placement(run_dir, placement)
     use_frozen_code(run_dir, placement, "drive")
-    loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], storage.join(run_dir, "run.json"))
+    run = read_run(run_dir)
     executor = make_executor(placement)
     check_kind(controller, executor)
+    if detach:
+        check_kind("gate", executor)
+        leave_run(run_dir, controller, executor)
+        return
+    loaded = recipes.recipe_of_run(run["recipe"], storage.join(run_dir, "run.json"))
     is_ending = False
 
     def on_time_limit(signum: int, frame: FrameType | None) -> None:

@@ -14,11 +14,11 @@ from tokenmill import config, recipes, storage
 from tokenmill.cli.placement import PlacementOptions, load_placement, site_of
 from tokenmill.cli.prometheus import PrometheusOption, write_metrics
 from tokenmill.environment import variable
-from tokenmill.errors import ConfigError, JobError, TokenmillError
+from tokenmill.errors import ConfigError, IdentityError, JobError, TokenmillError
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.events import Event
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.run_state import JobStatus, read_run
+from tokenmill.executors.run_state import JobStatus, driver_of, read_run
 from tokenmill.executors.secrets import Redactor
 from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.alerts.relay import Relay
@@ -209,7 +209,8 @@ class Notifier:
         is_interrupted = isinstance(error, KeyboardInterrupt)
         self._relay.close(_INTERRUPTED_FLUSH_SECONDS if is_interrupted else _FLUSH_SECONDS)
         is_over = error is not None or all(status.state == "complete" for status in self._statuses)
-        if self._statuses and is_over and not is_interrupted:
+        is_replaced = isinstance(error, IdentityError) and driver_of(self._run_url) is not None
+        if self._statuses and is_over and not (is_interrupted or is_replaced):
             self._notify_of_end(error)
 
     @property

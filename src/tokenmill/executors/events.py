@@ -28,6 +28,8 @@ EventKind = Literal[
     "excluded_node",
     "low_disk",
     "storage_outage",
+    "scheduler_outage",
+    "driver_lost",
     "checkpoint_skipped",
     "code_changed",
     "no_heldout",

@@ -26,6 +26,7 @@ from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.changes import is_outdated, renew_plan, warn_of_changes
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
 from tokenmill.executors.control.job_progress import JobProgress
+from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.control.polling import poll_until_done
 from tokenmill.executors.control.postmortem import (
     MAX_IDLE_LAUNCHES,
@@ -188,7 +189,7 @@ class Driver:
             name: JobProgress(launches=launches_of(node.folder)) for name, node in nodes.items()
         }
         self._complete: dict[str, JobStatus] = {}
-        self._scheduler_silent = False
+        self._scheduler_outage = SchedulerOutage(self._lock.run_url, clock)
         self.is_queued = False
         self.launch_seconds = 0.0
         self._clock = clock
@@ -201,16 +202,14 @@ class Driver:
         Raises:
             IdentityError: another driver has taken over.
         """
+        if self.executor.queues:  # a controller that was replaced must end, though it has nothing to launch
+            self._lock.check()
+        asked_at = self._clock()
         live = self.executor.live(self._launches())
         if live is None:  # nothing is known, so nothing is decided
-            if not self._scheduler_silent:
-                _log.warning(
-                    "the scheduler does not answer; waiting until it does. If it will not come back, end "
-                    "this driver and resume with --executor processes"
-                )
-            self._scheduler_silent = True
+            self._scheduler_outage.note_silence(asked_at)
             return True
-        self._scheduler_silent = False
+        self._scheduler_outage.end()
         self._update_exclusions(live)
         busy = [name for name in self.nodes if self._advance(name, live)]
         launched = [any(launch.token in live for launch in self._progress[name].launches) for name in busy]

@@ -2,6 +2,7 @@
 
     drivers/000003.json   the claim of epoch 3: the first driver to publish it holds the lock
     driver.json           heartbeat of the current driver
+    substitute.json       exists while controller jobs stand in for a driver that has died
 
 A driver that was presumed dead and wakes up finds a higher epoch and stops. Its submissions are harmless,
 because only the first commit of a shard counts.
@@ -19,16 +20,19 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.errors import IdentityError, TokenmillError
+from tokenmill.environment import variable
+from tokenmill.errors import IdentityError, InputError, TokenmillError
 from tokenmill.executors.leases import machine_id, start_time
 from tokenmill.executors.run_state import DRIVER_SILENCE_SECONDS, driver_of
 
-__all__ = ["DriverLock"]
+__all__ = ["DriverLock", "abandoned_lock", "mark_substitute"]
 
 MAX_BRIEF_SECONDS = 30.0
 """Time for which a gate, or a command with --detach, is waited for."""
 HEARTBEAT_SECONDS = 5.0
 SILENCE_SECONDS = DRIVER_SILENCE_SECONDS
+_CONTROLLER_NAMES = ("tokenmill-job-", "tokenmill-gate-")
+"""Beginnings of the names that controller jobs have at SLURM."""
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -59,17 +63,38 @@ def newest_epoch(run_url: str) -> int:
     return max((int(name.removesuffix(".json")) for name in names), default=0)
 
 
+def abandoned_lock(run_url: str) -> dict[str, Any] | None:
+    """Return the last heartbeat of a driver that is gone without having released its lock, or None."""
+    try:
+        heartbeat = dict(storage.read_json(storage.join(run_url, "driver.json")))
+    except InputError:  # the lock is released
+        return None
+    return heartbeat if driver_of(run_url) is None else None
+
+
+def mark_substitute(run_url: str) -> None:
+    """Record that the next controllers were not asked for, so that a user's driver may replace them."""
+    storage.write_atomic(_substitute_url(run_url), storage.dump_json({"epoch": newest_epoch(run_url)}))
+
+
+def _substitute_url(run_url: str) -> str:
+    return storage.join(run_url, "substitute.json")
+
+
 @contextmanager
 def lock_run(run_url: str, *, is_brief: bool = False) -> Iterator[DriverLock]:
     """Hold the driver lock of a run.
 
     A driver on another machine is replaced once its heartbeat has expired. One that ``is_brief``, since it
-    only submits and detaches, is waited for.
+    only submits and detaches, is waited for. A controller that is only a substitute is replaced at once.
 
     Raises:
         IdentityError: a living driver works on the run, or another one claimed it at the same moment.
     """
-    _wait_for_expiry(run_url)
+    is_controller = variable("SLURM_JOB_NAME").startswith(_CONTROLLER_NAMES)
+    has_substitute = not is_controller and storage.exists(_substitute_url(run_url))
+    if not (has_substitute and (driver_of(run_url) or {}).get("is_controller")):
+        _wait_for_expiry(run_url)
     storage.share_with_group(run_url)
     lock = DriverLock(run_url, newest_epoch(run_url) + 1)
     owner = {
@@ -79,10 +104,13 @@ def lock_run(run_url: str, *, is_brief: bool = False) -> Iterator[DriverLock]:
         "started": start_time(os.getpid()),
         "machine": machine_id(),
         "is_brief": is_brief,
+        "is_controller": is_controller,
     }
     claim = storage.join(run_url, "drivers", f"{lock.epoch:06d}.json")
     if not storage.publish_once(claim, storage.dump_json(owner)):
         raise _locked_error(run_url, dict(storage.read_json(claim)))
+    if has_substitute:
+        storage.remove(_substitute_url(run_url))
     url = storage.join(run_url, "driver.json")
     released = threading.Event()
     numbers = itertools.count(1)

@@ -1,4 +1,4 @@
-"""The driver's patience with a run folder that is away or full, as when a file server fails over."""
+"""The driver's patience with a run folder that is away or full, and with a scheduler that is down."""
 
 import logging
 import time
@@ -7,12 +7,14 @@ from collections.abc import Callable
 from tokenmill.executors.events import Event, EventKind, record_event
 from tokenmill.executors.failures import error_class, is_outage
 
-__all__ = ["Outage", "outage_event"]
+__all__ = ["Outage", "SchedulerOutage", "outage_event"]
 
 MAX_OUTAGE_SECONDS = 12 * 3600.0
 """Patience of a driver on a cluster, whose jobs may outlive the outage; it covers a night without staff."""
 MAX_LOCAL_OUTAGE_SECONDS = 120.0
 """Patience of a driver whose own processes do the work, and fail from the same errors."""
+SCHEDULER_ALERT_SECONDS = 60.0
+"""Silence of the scheduler from which it is an alert; a busy one misses single polls."""
 _EPISODE_SECONDS = 120
 """The driver and the supervisors that meet an outage within one such period report it once."""
 _log = logging.getLogger("tokenmill.driver")
@@ -74,3 +76,36 @@ class Outage:
         if self._event is not None and record_event(self._run_url, self._event):
             _log.warning("the run folder is back after %.0f s", self._clock() - self._began)
             self._event = None
+
+
+class SchedulerOutage:
+    """Reports a scheduler that does not answer: a warning at once, and one alert if the silence lasts."""
+
+    def __init__(self, run_url: str, clock: Callable[[], float] = time.monotonic) -> None:
+        self._run_url = run_url
+        self._clock = clock
+        self._began: float | None = None
+        self._is_recorded = False
+
+    def note_silence(self, asked_at: float) -> None:
+        """Count a poll without an answer, which began at this time of the clock."""
+        if self._began is None:
+            self._began = asked_at
+            _log.warning(
+                "the scheduler does not answer; waiting until it does. If it will not come back, end "
+                "this driver and resume with --executor processes"
+            )
+        seconds = self._clock() - self._began
+        if seconds >= SCHEDULER_ALERT_SECONDS and not self._is_recorded:
+            text = (
+                f"The scheduler has not answered for {seconds:.0f} s. Running tasks continue, but nothing "
+                "can start or restart until it is back."
+            )
+            self._is_recorded = record_event(self._run_url, Event(kind="scheduler_outage", text=text))
+
+    def end(self) -> None:
+        """Count a poll with an answer."""
+        if self._began is not None and self._is_recorded:
+            _log.warning("the scheduler is back after %.0f s", self._clock() - self._began)
+        self._began = None
+        self._is_recorded = False

@@ -14,6 +14,7 @@ job has no attempts left. The next segment or the driver then takes over.
     restarts      the loop above
     node_choice   which nodes get ranks; allocation has the calls of SLURM and the check of nodes
     step_watch    what is polled while the ranks run: cancellation, slow nodes, the storage, alerts
+    driver_watch  replaces a driver that has died with its login host
     host_watch    the step that notices the loss of the batch host
 """
 

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
+from tokenmill.executors.backends.slurm.supervisor.driver_watch import DriverWatch
 from tokenmill.executors.control.outage import outage_event
 from tokenmill.executors.events import Event, read_events, record_event
 from tokenmill.executors.failures import is_outage
@@ -51,6 +52,7 @@ class StepWatch:
         self._num_sent = 0
         self._num_polls = 0
         self._sender: subprocess.Popen[bytes] | None = None
+        self._driver_watch = DriverWatch(folder.run_url)
         self._outage: Event | None = None
         self._last_outage = float("-inf")
         self.replaced_nodes = ""
@@ -102,6 +104,7 @@ class StepWatch:
     def note_outage(self, error: BaseException) -> None:
         """Remember that the run folder is away or full, to record the event when that is possible again."""
         self._last_outage = time.monotonic()
+        self._driver_watch.reset()
         if self._outage is None:
             self._outage = outage_event(error)
             _log.warning("%s", self._outage.text)
@@ -113,6 +116,7 @@ class StepWatch:
             if self._folder.is_cancelled():
                 return True
             self._find_slow_node()
+            self._driver_watch.poll()
             self._num_polls += 1
             self.send_alerts()
             return bool(self.replaced_nodes)

@@ -1,0 +1,114 @@
+"""A driver that dies with its login host gets an alert and a substitute; a silent scheduler gets an alert."""
+
+import json
+import time
+
+import pytest
+from entries import SUPPORT, make_recipe
+
+from tokenmill.cli.placement import PlacementOptions, save_placement
+from tokenmill.errors import IdentityError
+from tokenmill.executors.backends.slurm.supervisor.driver_watch import LOST_SECONDS, DriverWatch
+from tokenmill.executors.control import driver_lock
+from tokenmill.executors.control.controller import controller_names
+from tokenmill.executors.control.driver_lock import lock_run, mark_substitute
+from tokenmill.executors.control.outage import SCHEDULER_ALERT_SECONDS, SchedulerOutage
+from tokenmill.executors.events import read_events
+from tokenmill.executors.graph import lay_out, write_run
+
+
+class Clock:
+    now = 0.0
+
+    def __call__(self):
+        return self.now
+
+
+def leave_heartbeat(run, **changes):
+    """Leave the lock as a driver does whose host has rebooted."""
+    with lock_run(str(run)):
+        heartbeat = json.loads((run / "driver.json").read_text())
+    (run / "driver.json").write_text(json.dumps(heartbeat | {"machine": "another boot:1"} | changes))
+
+
+def watch_until_event(run):
+    clock = Clock()
+    watch = DriverWatch(str(run), clock)
+    deadline = time.monotonic() + 60
+    while not (events := read_events(str(run))):
+        assert time.monotonic() < deadline
+        watch.poll()
+        clock.now += LOST_SECONDS
+        time.sleep(0.05)
+    watch.poll()
+    [event] = events.values()
+    return event
+
+
+def test_a_lost_driver_is_replaced_once_by_a_controller(fake_slurm, text_folder, tmp_path):
+    run = tmp_path / "run"
+    recipe = make_recipe(text_folder)
+    write_run(recipe, str(run), lay_out(recipe, str(run)))
+    site = tmp_path / "lab.yaml"
+    site.write_text(f"variables: {{PYTHONPATH: {SUPPORT}}}\nflags: {{hold: true}}\n")
+    save_placement(str(run), PlacementOptions(executor="slurm", site=str(site)))
+    leave_heartbeat(run)
+    event = watch_until_event(run)
+    assert (event.kind, event.details["has_substitute"]) == ("driver_lost", True)
+    [name] = controller_names(str(run))
+    assert name.startswith(driver_lock._CONTROLLER_NAMES[0])
+
+
+def test_the_alert_has_the_command_if_no_controller_can_be_submitted(tmp_path):
+    leave_heartbeat(tmp_path)
+    event = watch_until_event(tmp_path)
+    assert f"Type `tokenmill resume {tmp_path} --controller job`" in event.text
+
+
+@pytest.mark.parametrize("case", ["released", "controller", "outage", "renewed"])
+def test_no_other_driver_is_replaced(tmp_path, case):
+    clock = Clock()
+    watch = DriverWatch(str(tmp_path), clock)
+    leave_heartbeat(tmp_path, is_controller=case == "controller")
+    watch.poll()
+    clock.now += LOST_SECONDS
+    if case == "released":
+        (tmp_path / "driver.json").unlink()
+    elif case == "outage":
+        watch.reset()
+    elif case == "renewed":
+        heartbeat = json.loads((tmp_path / "driver.json").read_text())
+        (tmp_path / "driver.json").write_text(json.dumps(heartbeat | {"number": 2}))
+    watch.poll()
+    assert not (tmp_path / "substitute.json").exists()
+
+
+@pytest.mark.parametrize("is_substitute", [True, False])
+def test_only_a_substitute_gives_way_to_a_users_driver(tmp_path, monkeypatch, is_substitute):
+    run = str(tmp_path)
+    if is_substitute:
+        mark_substitute(run)
+    monkeypatch.setenv("SLURM_JOB_NAME", "tokenmill-job-0123abcd-c0")
+    with lock_run(run) as controller:
+        monkeypatch.delenv("SLURM_JOB_NAME")
+        monkeypatch.setattr(driver_lock.os, "getpid", driver_lock.os.getppid)  # as another process
+        if not is_substitute:
+            with pytest.raises(IdentityError, match="another driver works"), lock_run(run):
+                pass
+            return
+        with lock_run(run), pytest.raises(IdentityError, match="has taken over"):
+            controller.check()
+    assert not (tmp_path / "substitute.json").exists()
+
+
+def test_each_long_silence_of_the_scheduler_is_one_alert(tmp_path):
+    clock = Clock()
+    outage = SchedulerOutage(str(tmp_path), clock)
+    counts = []
+    for seconds in (SCHEDULER_ALERT_SECONDS - 1, 3 * SCHEDULER_ALERT_SECONDS, SCHEDULER_ALERT_SECONDS):
+        for _ in range(int(seconds)):
+            clock.now += 1
+            outage.note_silence(asked_at=clock.now - 1)
+        outage.end()
+        counts.append(sum(event.kind == "scheduler_outage" for event in read_events(str(tmp_path)).values()))
+    assert counts == [0, 1, 2]
