@@ -6,9 +6,10 @@ import pytest
 from tokenmill import storage
 from tokenmill.cli import queue
 from tokenmill.cli.queue import Queue
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 
 
-class Slurm(queue.SlurmExecutor):
+class Slurm(SlurmExecutor):
     """An executor whose answers are given."""
 
     poll_seconds = 0.0
@@ -42,7 +43,7 @@ def complete(folder):
 
 def test_what_waits_and_why(folders, tmp_path, monkeypatch):
     slurm = Slurm()
-    monkeypatch.setattr(queue, "make_executor", lambda placement, only_look: slurm)
+    monkeypatch.setattr(queue, "make_executor", lambda placement, **_: slurm)
     seen = Queue(str(tmp_path / "run"))
     assert seen.pending() == {}
     assert seen.is_active()
@@ -60,7 +61,7 @@ def test_what_waits_and_why(folders, tmp_path, monkeypatch):
 def test_a_queue_that_does_not_answer_may_hold_something(folders, tmp_path, monkeypatch):
     slurm = Slurm()
     slurm.answers = (None, None)
-    monkeypatch.setattr(queue, "make_executor", lambda placement, only_look: slurm)
+    monkeypatch.setattr(queue, "make_executor", lambda placement, **_: slurm)
     seen = Queue(str(tmp_path / "run"))
     assert seen.is_active()
     assert seen.pending() == {}

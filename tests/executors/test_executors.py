@@ -27,115 +27,33 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.launch import Executor, Launch, record_intent
-from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import recipe_status
 from tokenmill.executors.stop import Stop
 from tokenmill.executors.worker import EXIT_DONE, EXIT_STOPPED, work
 from tokenmill.operations.cancel import cancel
+from tokenmill.testing.executors import ExecutorContract
 
 
-class Contract:
-    """Inherited by the tests of each executor."""
-
-    @pytest.fixture
-    def executor(self) -> Executor:
-        raise NotImplementedError
-
-    def test_outputs_equal_those_of_the_local_executor(
-        self, executor: Executor, text_folder: Path, tmp_path: Path
-    ) -> None:
-        recipe = make_recipe(text_folder, shards=20, tasks=16)
-        run_recipe(recipe, str(tmp_path / "reference"), LocalExecutor())
-        statuses = run_recipe(recipe, str(tmp_path / "run é"), executor)
-        assert [(status.name, status.state) for status in statuses] == [
-            ("upper", "complete"),
-            ("count", "complete"),
-            ("gang", "complete"),
-        ]
-        found = outputs(tmp_path / "run é")
-        assert found == outputs(tmp_path / "reference")
-        assert len(found) == 20 + 1 + 2
-        assert statuses[0].counters == {"lines": 600}
-        assert statuses[2].counters == {"ranks": 2}
-        for status in statuses:  # so each shard was shown as running, the gang's too
-            folder = JobFolder(status.folder)
-            assert set(folder.leased(folder.launch_order()[-1])) == folder.done()
-
-    def test_a_second_run_does_nothing(self, executor: Executor, text_folder: Path, tmp_path: Path) -> None:
-        recipe = make_recipe(text_folder)
-        run_recipe(recipe, str(tmp_path / "run"), executor)
-        before = len(attempts(tmp_path / "run", "upper"))
-        run_recipe(recipe, str(tmp_path / "run"), executor)
-        assert len(attempts(tmp_path / "run", "upper")) == before
-
-    def test_one_failing_shard_stops_no_other_and_starts_no_child(
-        self, executor: Executor, text_folder: Path, tmp_path: Path
-    ) -> None:
-        flag = tmp_path / "flag"
-        flag.touch()
-        # 100 shards in 16 tasks, MaxArraySize 11: the shard that fails is the first of the first array
-        recipe = make_recipe(text_folder, shards=100, tasks=16, fail_on="line 0 000", fail_flag=str(flag))
-        run = tmp_path / "run"
-        with pytest.raises(
-            JobError, match="upper: 1 of 100 shards failed: shard 0: ValueError: line 'line 0 000'"
-        ):
-            run_recipe(recipe, str(run), executor)
-        states = {status.name: status for status in recipe_status(str(run))}
-        assert (states["upper"].state, states["upper"].done, states["upper"].failed) == ("failed", 99, 1)
-        assert not attempts(run, "count")
-        assert not attempts(run, "gang")
-        with pytest.raises(JobError, match="1 of 100 shards failed"):  # run again: it is not tried again
-            run_recipe(recipe, str(run), executor)
-        tried = attempts(run, "upper")
-        before = len(tried)
-        assert {record["shard"] for record in tried} == set(range(100))
-        failed = [record for record in tried if record["outcome"] == "error"]
-        most = recipe.jobs[0].resources.max_attempts
-        assert {record["shard"] for record in failed} == {0}
-        assert most <= len(failed) <= most + 1  # a task without work may help with what takes long
-        flag.unlink()
-        run_recipe(recipe, str(run), executor, retry_failed=True)
-        tried = attempts(run, "upper")
-        assert before + 1 <= len(tried) <= before + 2
-        assert [record["shard"] for record in tried if record["outcome"] == "error"] == []
-        assert len(outputs(run)) == 100 + 1 + 2
-
-    def test_a_rank_that_fails_fails_the_gang(
-        self, executor: Executor, text_folder: Path, tmp_path: Path
-    ) -> None:
-        gang = Job(
-            name="gang",
-            entry="entries.gang",
-            config={"fail_rank": 1},
-            inputs={"lines": "text"},
-            layout="gang",
-            resources=Resources(tasks=2, max_attempts=1, memory_bytes=200_000_000),
-        )
-        recipe = Recipe(name="lines", inputs={"text": (str(text_folder),)}, jobs=(gang,))
-        with pytest.raises(JobError, match="this rank cannot go on"):  # the other rank would wait for ever
-            run_recipe(recipe, str(tmp_path / "run"), executor)
-
-
-class TestLocal(Contract):
+class TestLocal(ExecutorContract):
     @pytest.fixture
     def executor(self) -> Executor:
         return LocalExecutor()
 
 
-class TestProcesses(Contract):
+class TestProcesses(ExecutorContract):
     @pytest.fixture
     def executor(self) -> Executor:
         return ProcessesExecutor(2)
 
 
 @pytest.mark.usefixtures("mpi")
-class TestMpi(Contract):
+class TestMpi(ExecutorContract):
     @pytest.fixture
     def executor(self) -> Executor:
         return MpiExecutor(3)
 
 
-class TestFakeSlurm(Contract):
+class TestFakeSlurm(ExecutorContract):
     @pytest.fixture
     def executor(self, fake_slurm: Any) -> Executor:
         fake_slurm.configure(max_array_size=11)
@@ -146,7 +64,7 @@ class TestFakeSlurm(Contract):
 
 
 @pytest.mark.slurm
-class TestRealSlurm(Contract):
+class TestRealSlurm(ExecutorContract):
     @pytest.fixture
     def executor(self, real_slurm: str) -> Executor:
         executor = SlurmExecutor(lab_site())

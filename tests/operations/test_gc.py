@@ -183,7 +183,7 @@ def test_what_may_live_is_left_alone(tmp_path: Path) -> None:
         gc(str(tmp_path / "run"), Queue(set()))  # but the living driver has processes, which no queue knows
     (tmp_path / "run" / "driver.json").unlink()
     launch(folder, "bbbb", executor="slurm")
-    with pytest.raises(IdentityError, match="may still be queued at SLURM"):
+    with pytest.raises(IdentityError, match="may still be queued at its scheduler"):
         gc(str(tmp_path / "run"), LocalExecutor())
     assert gc(str(tmp_path / "run"), Queue({"aaaa"})) == []
     commit(folder, 0, "dead-1")

@@ -9,7 +9,8 @@ from tokenmill.cli.command import (
     RunArgument,
     command,
 )
-from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.cli.placement import PlacementOptions
+from tokenmill.cli.queue import observing_executor
 from tokenmill.executors.run_state import read_run
 from tokenmill.operations.cancel import cancel as cancel_run
 from tokenmill.operations.cancel import cancel_shard
@@ -33,8 +34,6 @@ def cancel(
         sentence = cancel_shard(run_dir, job)
         output.show(sentence, lambda: print(sentence))
         return
-    placement = load_placement(run_dir, placement)
-    # the site's file may be in the home of a colleague, and is not needed
-    executor = None if placement.executor == "slurm" else make_executor(placement)
+    executor = observing_executor(run_dir, placement)
     ended = cancel_run(run_dir, executor, job or None)
     output.show(ended, lambda: print("cancelled:", ", ".join(ended) or "nothing was left to do"))

@@ -25,6 +25,7 @@ from tokenmill.doctor.hardware import hardware_text
 from tokenmill.doctor.page import doctor_page
 from tokenmill.doctor.tables import kernel_table, main_tables
 from tokenmill.errors import JobError, SubmissionError
+from tokenmill.executors.backends.capabilities import HasSite
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.control.driver import run_recipe
@@ -69,7 +70,7 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
     run_dir, started = storage.absolute(options.run_dir), time.time()
     placement = PlacementOptions(executor="slurm" if options.site else "processes", site=options.site)
     executor = make_executor(placement, run_dir, only_look=options.dry_run)
-    site = executor.site if isinstance(executor, SlurmExecutor) else None
+    site = executor.site if isinstance(executor, HasSite) else None
     size = gang_size(
         site,
         ClusterFacts(),

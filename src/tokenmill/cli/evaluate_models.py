@@ -177,8 +177,7 @@ def _device(device: str, placement: PlacementOptions) -> dict[str, Any]:
     """Engine options and resources for a device."""
     if device and device not in _DEVICES:
         raise unknown("device", device, _DEVICES, "--device")
-    is_cluster = placement.executor == "slurm" and bool(placement.site)
-    site = recipes.load_site(placement.site) if is_cluster else None
+    site = recipes.load_site(placement.site) if placement.site else None
     has_gpus = bool(site.gpu_partition or site.gpu_type if site else visible_gpus())
     if device == "cuda" and not (site or has_gpus):
         fix = "--device cpu, or a cluster: --executor slurm --site NAME"

@@ -12,10 +12,9 @@ from tokenmill import storage
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.hostlist import expand_hostlist
 from tokenmill.executors.backends.slurm.queued import nodes_of_partitions
-from tokenmill.executors.launch import launches_of
+from tokenmill.executors.launch import ChoosesNodes, launches_of
 from tokenmill.executors.nodes.blame import lift_suspicion
 from tokenmill.executors.nodes.exclusions import (
     Exclusion,
@@ -74,8 +73,10 @@ def nodes(
 def _change(run_url: str, exclude: str, clear: str, placement: PlacementOptions) -> None:
     """Change the list, and pass the change on to the run's queued jobs."""
     executor = make_executor(placement)
-    if not isinstance(executor, SlurmExecutor):
-        raise ConfigError("only a run on SLURM can choose its nodes", where=run_url, got=executor.name)
+    if not isinstance(executor, ChoosesNodes):
+        raise ConfigError(
+            "the executor of this run cannot choose its nodes", where=run_url, got=executor.name
+        )
     before = excluded_nodes(run_url)
     added = expand_hostlist(exclude)
     cleared = before if clear == "all" else expand_hostlist(clear)

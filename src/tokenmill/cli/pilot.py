@@ -12,7 +12,6 @@ from tokenmill.cli.notifications import NotifyOptions
 from tokenmill.cli.placement import PlacementOptions, make_executor, site_of
 from tokenmill.cli.run import DriverArguments, drive_run, with_secrets
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.html import units
@@ -43,7 +42,7 @@ def run_pilot(
     run_url, url = storage.absolute(run_dir), pilot_url(run_dir)
     pilot = pilot_recipe(recipe, run_url, share, _is_training)
     executor = make_executor(placement, url)
-    is_here = not isinstance(executor, SlurmExecutor)
+    is_here = not executor.queues
     if is_here:
         recipes.check_packages(pilot)
     # compiling would count as the time of the first shards

@@ -1,18 +1,22 @@
 """Executor options, the executor that they select, and their copy in the run folder."""
 
+import inspect
 import os
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from tokenmill import config, recipes, storage
-from tokenmill.errors import ConfigError
+from tokenmill.custom import import_custom
+from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors import secrets
+from tokenmill.executors.backends.capabilities import ChecksMachine, HasSite
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.backends.mpi.executor import MpiExecutor
 from tokenmill.executors.backends.processes import ProcessesExecutor
-from tokenmill.executors.backends.slurm.client import check_programs, warn_once
+from tokenmill.executors.backends.slurm.client import warn_once
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.backends.slurm.user_settings import with_user_settings
@@ -25,7 +29,9 @@ from tokenmill.operations.cost import Prices, record_prices
 
 __all__ = ["PlacementOptions"]
 
-_EXECUTORS = ("local", "processes", "mpi", "torchrun", "slurm")
+_EXECUTORS: Mapping[str, Any] = {
+    cls.name: cls for cls in (LocalExecutor, ProcessesExecutor, MpiExecutor, TorchrunExecutor, SlurmExecutor)
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,7 +39,12 @@ class PlacementOptions:
     """Options that select the executor."""
 
     executor: Annotated[
-        str, typer.Option("--executor", metavar="NAME", help=f"Where tasks run: {', '.join(_EXECUTORS)}.")
+        str,
+        typer.Option(
+            "--executor",
+            metavar="NAME",
+            help=f"Where tasks run: {', '.join(_EXECUTORS)}, or your own class's dotted name.",
+        ),
     ] = ""
     site: Annotated[
         str, typer.Option("--site", help="Site of the slurm executor: a file, or a name in slurm/.")
@@ -44,13 +55,30 @@ class PlacementOptions:
     ] = 0
 
 
-def make_executor(placement: PlacementOptions, run_dir: str = "", *, only_look: bool = False) -> Executor:
-    """Executor that the options select.
+def executor_class(name: str) -> Any:
+    """Return the class of a built-in executor, or of a custom one by its dotted name.
+
+    Raises:
+        ConfigError: there is no such executor.
+    """
+    name = name or "processes"
+    if "." in name:
+        return import_custom(name, "class", "--executor")
+    if name not in _EXECUTORS:
+        raise config.unknown("executor", name, list(_EXECUTORS), "--executor")
+    return _EXECUTORS[name]
+
+
+def make_executor(
+    placement: PlacementOptions, run_dir: str = "", *, only_look: bool = False, needs_site: bool = True
+) -> Executor:
+    """Executor that the options select; its constructor says which options it has.
 
     Args:
         placement: the options.
         run_dir: folder of the run, for the rendezvous of torchrun's ranks.
-        only_look: nothing will be submitted, so SLURM's programs may be missing.
+        only_look: nothing will be submitted, so the scheduler's programs may be missing.
+        needs_site: if false, an empty site stands in for one that cannot be read, such as a colleague's.
 
     Raises:
         ConfigError: unknown executor or site, or an option that the executor does not have.
@@ -58,35 +86,68 @@ def make_executor(placement: PlacementOptions, run_dir: str = "", *, only_look: 
         MissingExtraError: the mpi executor without mpi4py.
     """
     name = placement.executor or "processes"
-    if name not in _EXECUTORS:
-        raise config.unknown("executor", name, _EXECUTORS, "--executor")
-    if placement.site and name != "slurm":
-        raise ConfigError("only the slurm executor has a site", where="--site", got=f"--executor {name}")
-    if placement.workers and name not in ("processes", "mpi"):
+    cls = executor_class(name)
+    parameters = inspect.signature(cls).parameters
+    for option, value in (("site", placement.site), ("workers", placement.workers)):
+        if value and option not in parameters:
+            owners = [key for key, each in _EXECUTORS.items() if option in inspect.signature(each).parameters]
+            raise ConfigError(
+                f"this executor has no option --{option}",
+                where=f"--{option}",
+                expected=f"--executor {' or '.join(owners)}",
+                got=f"--executor {name}",
+            )
+    offered: dict[str, Any] = {"only_look": only_look, "run_url": storage.absolute(run_dir)}
+    if placement.workers or _is_required(parameters.get("workers")):
+        offered["workers"] = placement.workers or len(os.sched_getaffinity(0))
+    if placement.site or _is_required(parameters.get("site")):
+        offered["site"] = _load_site(placement, needs_site=needs_site)
+    executor = _construct(cls, name, {key: value for key, value in offered.items() if key in parameters})
+    if isinstance(executor, ChecksMachine):
+        executor.check()
+    return executor
+
+
+def _is_required(parameter: inspect.Parameter | None) -> bool:
+    return parameter is not None and parameter.default is parameter.empty
+
+
+def _load_site(placement: PlacementOptions, *, needs_site: bool) -> Site:
+    try:
+        if not placement.site:
+            what = f"the {placement.executor} executor needs a site"
+            raise ConfigError(what, where="--site", fix="--site SITE; see slurm/")
+        return with_user_settings(recipes.load_site(placement.site))
+    except TokenmillError:
+        if needs_site:
+            raise
+        return Site(name="")
+
+
+def _construct(cls: Any, name: str, arguments: Mapping[str, Any]) -> Executor:
+    """Make an executor; raises ConfigError if its class does not follow the protocol."""
+    where = f"--executor {name}, {inspect.getsourcefile(cls)}"
+    try:
+        inspect.signature(cls).bind(**arguments)
+    except TypeError as error:
+        expected = "a constructor with no other required parameters than site, workers, run_url and only_look"
         raise ConfigError(
-            "only the processes and mpi executors have workers", where="--workers", got=f"--executor {name}"
+            "the executor cannot be made", where=where, expected=expected, got=str(error)
+        ) from error
+    executor: Executor = cls(**arguments)
+    members = [*Executor.__annotations__, *(key for key in vars(Executor) if not key.startswith("_"))]
+    if missing := [member for member in members if not hasattr(executor, member)]:
+        raise ConfigError(
+            f"the executor lacks {', '.join(missing)}",
+            where=where,
+            expected="the attributes and methods of tokenmill.executors.launch.Executor",
         )
-    if name == "local":
-        return LocalExecutor()
-    if name == "processes":
-        return ProcessesExecutor(placement.workers or len(os.sched_getaffinity(0)))
-    if name == "mpi":
-        mpi = MpiExecutor(placement.workers)
-        mpi.check()
-        return mpi
-    if name == "torchrun":
-        return TorchrunExecutor(storage.absolute(run_dir))
-    if not placement.site:
-        raise ConfigError("the slurm executor needs a site", where="--site", fix="--site SITE; see slurm/")
-    site = with_user_settings(recipes.load_site(placement.site))
-    if not only_look:
-        check_programs()
-    return SlurmExecutor(site, only_look=only_look)
+    return executor
 
 
 def site_of(executor: Executor) -> Site:
-    """Site of a SLURM executor; an empty site for any other."""
-    return executor.site if isinstance(executor, SlurmExecutor) else Site(name="")
+    """Site of an executor; an empty site for one that has none."""
+    return executor.site if isinstance(executor, HasSite) else Site(name="")
 
 
 def redactor_of(run_dir: str) -> Redactor:
@@ -130,7 +191,7 @@ def load_placement(run_dir: str, placement: PlacementOptions) -> PlacementOption
 
 def use_frozen_code(run_dir: str, placement: PlacementOptions, command: str) -> None:
     """Start a command again under the frozen code of a run on SLURM, unless this process has that code."""
-    if placement.executor == "slurm" and placement.site:
+    if placement.site:
         # the name of a site may be of a file in the checkout, which the frozen code does not know
         site = storage.absolute(recipes.find("site", placement.site, "slurm"))
         restart_frozen(run_dir, command, ["--site", site])

@@ -7,7 +7,7 @@ from typing import Any
 from tokenmill.cli.command import Output
 from tokenmill.cli.estimates import check_estimates, estimate_jobs, plain_estimates, print_estimates
 from tokenmill.cli.placement import site_of
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.capabilities import DescribesQueue
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.inputs.task_limit import describe_task_limits
 from tokenmill.executors.job import Recipe
@@ -31,7 +31,7 @@ def show_plan(output: Output, recipe: Recipe, run_dir: str, executor: Executor, 
     hours = sum(preview.core_hours for preview in previews)
     site = site_of(executor)
     cost = hours * site.core_hour_cost + sum(preview.gpu_hours for preview in previews) * site.gpu_hour_cost
-    limits = executor.limits() if isinstance(executor, SlurmExecutor) else []
+    limits = executor.limits() if isinstance(executor, DescribesQueue) else []
     limits += describe_task_limits(recipe)
     jobs = [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
     value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": jobs}

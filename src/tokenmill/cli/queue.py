@@ -1,13 +1,11 @@
-"""Rate-limited view of a run's tasks in SLURM's queue; falls back on the run folder without SLURM."""
+"""Rate-limited view of a run's tasks in the executor's queue; without one it reads the run folder."""
 
 import time
 from collections.abc import Mapping
 
 from tokenmill import storage
-from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
-from tokenmill.errors import TokenmillError
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.cli.placement import PlacementOptions, executor_class, load_placement, make_executor
+from tokenmill.executors.backends.capabilities import DescribesQueue
 from tokenmill.executors.launch import Executor, Launch, launches_of
 from tokenmill.executors.run_state import driver_of, folders_of
 
@@ -20,27 +18,21 @@ _MIN_SECONDS = 1.0
 def observing_executor(run_dir: str, given: PlacementOptions) -> Executor:
     """Executor that only reads the queue; it does without a saved site that this user cannot read."""
     placement = load_placement(run_dir, given)
-    try:
-        return make_executor(placement, only_look=True)
-    except TokenmillError:
-        if given.site or placement.executor != "slurm":
-            raise
-        return SlurmExecutor(Site(name=""), only_look=True)
+    return make_executor(placement, only_look=True, needs_site=bool(given.site))
 
 
 class Queue:
-    """Tasks of one run in SLURM's queue."""
+    """Tasks of one run in its executor's queue."""
 
     def __init__(self, run_dir: str) -> None:
         self._run_dir = run_dir
-        self._executor: SlurmExecutor | None = None
+        self._executor: Executor | None = None
         self._polled_at = float("-inf")
         self._is_live = False
         self._pending: Mapping[str, str] = {}
         placement = load_placement(run_dir, PlacementOptions())
-        if placement.executor == "slurm":
-            executor = observing_executor(run_dir, PlacementOptions())
-            self._executor = executor if isinstance(executor, SlurmExecutor) else None
+        if executor_class(placement.executor).queues:
+            self._executor = observing_executor(run_dir, PlacementOptions())
 
     def is_active(self) -> bool:
         """True if the run has a driver or queued tasks, or is incomplete and the queue is unknown."""
@@ -65,7 +57,8 @@ class Queue:
         live = executor.live(launches)
         self._is_live = live is None or bool(live)
         by_job: dict[str, list[str]] = {}
-        for (token, reason), count in (executor.pending(launches) or {}).items() if live else ():
+        pending = executor.pending(launches) if live and isinstance(executor, DescribesQueue) else None
+        for (token, reason), count in (pending or {}).items():
             by_job.setdefault(owner[token], []).append(f"{count} queued ({reason})")
         self._pending = {name: ", ".join(texts) for name, texts in by_job.items()}
         self._polled_at = time.monotonic()

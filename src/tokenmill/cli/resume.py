@@ -25,7 +25,7 @@ from tokenmill.cli.run import (
     with_secrets,
 )
 from tokenmill.cli.used_weights import print_commits
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.capabilities import FreezesCode
 from tokenmill.executors.control.controller import check_kind
 from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.executors.run_state import read_run
@@ -66,7 +66,7 @@ def resume(
     serve_torchrun_rank(chosen, run_dir)
     loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], storage.join(run_dir, "run.json"))
     executor = make_executor(chosen, run_dir)
-    if isinstance(executor, SlurmExecutor):
+    if isinstance(executor, FreezesCode):
         executor.code.keeps_snapshot = not update_code
     check_kind(controller, executor)
     loaded = with_secrets(releasing(loaded) if release else loaded, executor)

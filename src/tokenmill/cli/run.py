@@ -39,7 +39,7 @@ from tokenmill.cli.plan_view import show_plan
 from tokenmill.cli.used_weights import print_commits
 from tokenmill.errors import JobError, StorageError
 from tokenmill.executors import secrets, worker
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.capabilities import HasSite
 from tokenmill.executors.backends.slurm.user_settings import with_user_secrets
 from tokenmill.executors.backends.torchrun import TorchrunExecutor, serve_if_rank
 from tokenmill.executors.control.controller import check_kind, hand_over, leave_gate
@@ -144,7 +144,7 @@ def start_run(
     if loaded.budget and not (output.quiet or output.json):
         with contextlib.redirect_stdout(sys.stderr):
             print_budget(asdict(loaded.budget))
-    is_here = not isinstance(executor, SlurmExecutor)
+    is_here = not executor.queues
     if is_here:
         recipes.check_packages(loaded)
     download_models(loaded, run_dir)
@@ -208,9 +208,9 @@ def with_secrets(recipe: Recipe, executor: Executor) -> Recipe:
     site = site_of(executor)
     secrets.check_variables(site.variables, f"site {site.name}")
     files = secrets.merged(recipe.secrets, site.secrets)
-    if isinstance(executor, SlurmExecutor):  # the tasks of other executors inherit this environment
+    if isinstance(executor, HasSite):  # the tasks of other executors inherit this environment
         files = with_user_secrets(files, site)
-    secrets.check(files, must_exist=not isinstance(executor, SlurmExecutor))
+    secrets.check(files, must_exist=not executor.queues)
     return replace(recipe, secrets=files)
 
 

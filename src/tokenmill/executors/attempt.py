@@ -70,7 +70,7 @@ class TaskPosition:
     step: int | None = None
     """Number of times a supervisor has restarted the gang in this allocation; None without a supervisor."""
     on_slurm: bool = False
-    """Whether SLURM has started the task, so that another node can take its work."""
+    """Whether SLURM or another scheduler has started the task, so that another node can take its work."""
     world: TaskWorld | None = None
     """The executor's connection between ranks; None: they communicate through files."""
     in_driver: bool = False
@@ -275,7 +275,7 @@ def _exit_on_hang(
     """Record the hang and exit the process: the entry's thread may be stuck in native code."""
     try:
         _write_end(folder, record, task, "error", error)
-        # On SLURM a node may be at fault, which the supervisor or the driver decides.
+        # On a cluster a node may be at fault, which the supervisor or the driver decides.
         if not place.on_slurm and (reason := folder.quarantine_reason(task.shard.index)):
             folder.quarantine(task.shard.index, reason)
     finally:

@@ -5,11 +5,13 @@ to it, at the scheduler too, because scheduler ids are reused.
 """
 
 import os
+import sys
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 from tokenmill import storage
+from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.object_store.sharing import user_name
@@ -21,9 +23,12 @@ __all__ = [
     "Launch",
     "Obstacle",
     "Scheduler",
+    "check_recorded",
+    "is_queued",
     "launches_of",
     "new_token",
     "record_intent",
+    "task_command",
 ]
 
 
@@ -170,12 +175,15 @@ def new_token() -> str:
     return os.urandom(4).hex()
 
 
-def record_intent(launch: Launch, executor: str, cluster: str = "") -> None:
-    """Record a launch before it starts, with its owner and the name of its cluster."""
+def record_intent(launch: Launch, executor: Executor | str, cluster: str = "") -> None:
+    """Record a launch before it starts, with its owner and the name of its cluster.
+
+    An executor passes itself; its name alone is enough if it does not queue.
+    """
     value: dict[str, Any] = {
         "launch": launch.token,
         "number": len(launch.folder.launch_order()),
-        "executor": executor,
+        "executor": executor if isinstance(executor, str) else executor.name,
         "owner": user_name(os.getuid()),
         "cluster": cluster,
         "num_tasks": launch.num_tasks,
@@ -186,7 +194,35 @@ def record_intent(launch: Launch, executor: str, cluster: str = "") -> None:
         "epoch": launch.epoch,
         "done": len(launch.folder.done()),
     }
+    if not isinstance(executor, str):
+        value["queues"] = executor.queues
     storage.write_atomic(storage.join(launch.url, "intent.json"), storage.dump_json(value, indent=1))
+
+
+def is_queued(folder: JobFolder, launch: str) -> bool:
+    """Whether a launch was given to a scheduler, so that its tasks outlive their driver."""
+    intent = folder.intent(launch)
+    return bool(intent.get("queues", intent.get("executor") == "slurm"))  # SLURM's records omit the key
+
+
+def check_recorded(launch: Launch, executor: Executor) -> None:
+    """Raise ConfigError if an executor has started a launch without a record, which nothing could cancel."""
+    if not isinstance(executor, BlockingExecutor) and not launch.folder.intent(launch.token):
+        raise ConfigError(
+            "the executor has not recorded its launch",
+            where=f"{type(executor).__module__}.{type(executor).__name__}.launch",
+            fix="call tokenmill.executors.launch.record_intent(launch, self) before the tasks start",
+        )
+
+
+def task_command(launch: Launch, task: int, local_rank: int = 0, python: str = sys.executable) -> list[str]:
+    """Return the command that runs one task of a launch, or one rank of a gang, under any scheduler.
+
+    Its exit code is 0 if it ended well, 85 if it stopped on request or for its time limit, and else 1.
+    """
+    words = [python, "-u", "-m", "tokenmill.executors.worker", "--job-folder", launch.folder.url]
+    words += ["--launch", launch.token, "--num-tasks", str(launch.num_tasks)]
+    return [*words, "--task", str(task), "--local-rank", str(local_rank)]
 
 
 def launches_of(folder: JobFolder) -> list[Launch]:

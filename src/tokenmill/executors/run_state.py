@@ -20,8 +20,10 @@ from tokenmill.executors.backends.slurm.queue_view import (
     QueueView,
     Submission,
     controllers_of,
+    submission_of,
     submissions_of,
 )
+from tokenmill.executors.launch import is_queued
 from tokenmill.executors.leases import is_running, machine_id
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.telemetry import Number
@@ -214,9 +216,9 @@ def job_status(folder: JobFolder, *, driven: bool = True, queue: QueueView | Non
 
 def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueView | None) -> JobStatus:
     launch = next(reversed(folder.launch_order()), "")
-    is_slurm = bool(launch) and folder.intent(launch)["executor"] == "slurm"
     activity = Activity("ended" if launch and not driven else "unknown")  # processes end with their driver
-    if is_slurm:
+    has_queue = bool(launch) and is_queued(folder, launch)
+    if has_queue:
         activity = activity_of(folder, launch, queue)
     num_shards, done, quarantined = folder.num_shards(), folder.done(), folder.quarantined()
     may_run = bool(launch) and activity.kind in ("running", "unknown")
@@ -249,7 +251,7 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueView | None)
         folder=folder.url,
         message=message,
         left_seconds=left_seconds,
-        activity=activity.kind if is_slurm else "",
+        activity=activity.kind if has_queue else "",
     )
 
 
@@ -274,7 +276,7 @@ def _stopped_message(folder: JobFolder, launch: str, reason: str) -> str:
 def missing_log_hint(folder: JobFolder, launch: str) -> str:
     """The likely cause, if a launch has left SLURM's queue without any log; else empty."""
     has_log = any(name.endswith(".out") for name in storage.list_names(folder.at("submissions", launch)))
-    if has_log or folder.intent(launch).get("executor") != "slurm" or folder.attempt_files.has_begun(launch):
+    if has_log or not submission_of(folder, launch) or folder.attempt_files.has_begun(launch):
         return ""
     return (
         "SLURM has not even created a log, so unless the job was cancelled in the queue, its node cannot "

@@ -30,6 +30,7 @@ from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.packages import check_packages
 from tokenmill.executors.gangs.gang import work_gang
 from tokenmill.executors.job import Shard
+from tokenmill.executors.launch import is_queued
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.stop import Stop
 from tokenmill.native.folders import use_node_caches
@@ -79,6 +80,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--step", type=int, help="restarts by the gang's supervisor, if it has one")
     parser.add_argument("--signal-seconds", type=float, default=0.0)
     parser.add_argument("--code", default="", help="in a container: digest of the driver's tokenmill")
+    parser.add_argument("--task", type=int, help="without SLURM: the number of this task, or its rank")
+    parser.add_argument("--local-rank", type=int, default=0, help="with --task: the rank within the node")
     options = parser.parse_args(arguments)
     try:
         if options.code:
@@ -94,6 +97,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         stop.install_handlers()
         if options.code:  # the notice of a gang in apptainer: see backends.slurm.container
             signal.signal(signal.SIGWINCH, stop.request)
+        if options.task is not None:
+            return work(folder, _given_position(folder, options), stop)
         place = slurm_position(options.launch, options.first_task, options.num_tasks, options.segment)
         if folder.job.layout == "array" and not variable("SLURM_ARRAY_TASK_ID"):  # the cluster has no arrays
             place = replace(place, index=options.first_task, num_tasks=options.num_tasks)
@@ -101,6 +106,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except TokenmillError as error:
         print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
         return EXIT_FAILED
+
+
+def _given_position(folder: JobFolder, options: argparse.Namespace) -> TaskPosition:
+    """Position of a task that was started by ``launch.task_command``."""
+    place = TaskPosition(launch=options.launch, on_slurm=is_queued(folder, options.launch))
+    if folder.job.layout == "gang":
+        return replace(place, rank=options.task, world_size=options.num_tasks, local_rank=options.local_rank)
+    return replace(place, index=options.task, num_tasks=options.num_tasks)
 
 
 @functools.cache

@@ -7,6 +7,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.backends.slurm.queue_view import submission_of
 from tokenmill.executors.ledger import JobFolder
 
 __all__ = ["follow", "outcome_of", "raw_job_id", "running_attempt", "shell_command", "slurm_task"]
@@ -128,9 +129,8 @@ def slurm_task(folder: JobFolder, attempt: Mapping[str, Any]) -> str:
     Raises:
         ConfigError: it does not run in SLURM.
     """
-    intent = storage.read_json(folder.at("submissions", str(attempt["launch"]), "intent.json"))
     scheduler_id = str(attempt.get("scheduler_id") or "")
-    if intent["executor"] != "slurm" or not scheduler_id:
+    if not (submission_of(folder, str(attempt["launch"])) and scheduler_id):
         raise ConfigError(
             "only tasks in SLURM have an allocation to open a shell in",
             where=f"{folder.job.name}/{attempt['shard']}",

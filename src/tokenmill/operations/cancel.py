@@ -25,7 +25,7 @@ from tokenmill.executors.backends.slurm.queue_view import (
     is_open,
     submissions_of,
 )
-from tokenmill.executors.launch import Executor, launches_of
+from tokenmill.executors.launch import Executor, is_queued, launches_of
 from tokenmill.executors.leases import HEARTBEATS_PER_LEASE, is_running
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import driver_of, find_shard, folders_of, is_on_this_machine
@@ -83,7 +83,7 @@ def cancel(run_url: str, executor: Executor | None = None, job: str | None = Non
     except StorageError:  # an owner whose quota is full must still be able to free the nodes
         cancellation.stop()
         raise
-    if executor is not None and executor.name != "slurm":
+    if executor is not None:
         _cancel_launches(run_url, executor, list(ended.values()))
     cancellation.stop()
     cancellation.wait()
@@ -100,7 +100,14 @@ def _no_answer(run_url: str) -> SubmissionError:
 
 
 def _cancel_launches(run_url: str, executor: Executor, folders: Sequence[JobFolder]) -> None:
-    launches = [launch for folder in folders for launch in launches_of(folder)]
+    """Cancel the launches that only their executor can find; those with a recorded submission follow."""
+    recorded = {submission.token for submission in submissions_of(folders)}
+    launches = [
+        launch
+        for folder in folders
+        for launch in launches_of(folder)
+        if launch.token not in recorded and is_queued(folder, launch.token) == executor.queues
+    ]
     live = executor.live(launches)
     if live is None:
         raise _no_answer(run_url)

@@ -14,7 +14,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.executors.activity import running_seconds
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.capabilities import DescribesQueue
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.leases import is_running
 from tokenmill.executors.ledger import JobFolder
@@ -329,7 +329,7 @@ def _parent(facts: _Facts, parent: JobFolder) -> str:
 
 def _queue(facts: _Facts) -> list[str]:
     """Pending SLURM tasks, with their reasons."""
-    if not isinstance(facts.executor, SlurmExecutor):
+    if not isinstance(facts.executor, DescribesQueue):
         return []
     pending = facts.executor.pending(facts.launches) or {}
     return [

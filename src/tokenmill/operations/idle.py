@@ -3,16 +3,13 @@
 import time
 from collections.abc import Iterable
 
-from tokenmill import storage
 from tokenmill.errors import IdentityError, SubmissionError
-from tokenmill.executors.launch import Executor, launches_of
+from tokenmill.executors.launch import Executor, is_queued, launches_of
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import driver_of
 
 __all__: list[str] = []
 
-_QUEUE = "slurm"
-"""Name of the executor whose tasks outlive their driver, in the records of launches."""
 _SETTLE_SECONDS = 15.0
 """Time to wait for tasks, which leave the queue shortly after their last commit."""
 
@@ -24,20 +21,21 @@ def live_launches(run_url: str, folders: Iterable[JobFolder], executor: Executor
 
     Raises:
         IdentityError: a driver works on the run, and its processes are known to it alone; or tasks were
-            queued and the executor cannot query SLURM.
+            queued and the executor cannot ask their scheduler.
         SubmissionError: the scheduler does not answer.
     """
     launches = [launch for folder in folders for launch in launches_of(folder)]
-    used = {storage.read_json(storage.join(launch.url, "intent.json"))["executor"] for launch in launches}
-    if used - {_QUEUE} or not executor.queues:
+    queued = [launch for launch in launches if is_queued(launch.folder, launch.token)]
+    if len(queued) < len(launches) or not executor.queues:
         refuse_driver(run_url)
-    if _QUEUE in used and not executor.queues:
+    if queued and not executor.queues:
+        name = queued[-1].folder.intent(queued[-1].token)["executor"]
         raise IdentityError(
-            "tasks of this run may still be queued at SLURM",
+            "tasks of this run may still be queued at its scheduler",
             where=run_url,
-            expected="the slurm executor, which can ask",
+            expected=f"the {name} executor, which can ask",
             got=f"the {executor.name} executor",
-            fix="--executor slurm --site NAME",
+            fix=f"--executor {name}, with its --site NAME",
         )
     live = executor.live(launches)
     if live is None:

@@ -15,6 +15,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.executors.commits import merge_commits
+from tokenmill.executors.launch import is_queued
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.quota.archives import read_file
 from tokenmill.executors.quota.marks import released_ports
@@ -199,9 +200,8 @@ def mark_lost(
     """
     order = folder.launch_order()
     newest = order[-1] if order and folder.manifest() is None else ""
-    if newest and not driven:
-        intent = storage.read_json(folder.at("submissions", newest, "intent.json"))
-        newest = newest if intent["executor"] == "slurm" else ""
+    if newest and not (driven or is_queued(folder, newest)):
+        newest = ""
     return [
         cost.final_record(folder, attempt)
         if attempt["outcome"] == "running" and attempt["launch"] != newest

@@ -14,14 +14,14 @@ from tokenmill import storage
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.site import Site
-from tokenmill.executors.control.controller import (
+from tokenmill.executors.backends.slurm.controller import (
     Controller,
-    check_kind,
     controller_names,
     controller_script,
 )
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.control.controller import check_kind
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.events import read_events
 from tokenmill.executors.graph import lay_out, write_run
@@ -69,7 +69,7 @@ def test_the_script_is_a_pure_function(tmp_path: Path) -> None:
 def test_kinds_are_checked() -> None:
     with pytest.raises(ConfigError, match="did you mean 'gate'"):
         check_kind("gat", SlurmExecutor(Site(name="s")))
-    with pytest.raises(ConfigError, match="only on SLURM"):
+    with pytest.raises(ConfigError, match="cannot run a driver as a job"):
         check_kind("job", LocalExecutor())
     check_kind("process", LocalExecutor())
 

@@ -8,9 +8,9 @@ from entries import SUPPORT, make_recipe
 
 from tokenmill.cli.placement import PlacementOptions, save_placement
 from tokenmill.errors import IdentityError
+from tokenmill.executors.backends.slurm.controller import controller_names
 from tokenmill.executors.backends.slurm.supervisor.driver_watch import LOST_SECONDS, DriverWatch
 from tokenmill.executors.control import driver_lock
-from tokenmill.executors.control.controller import controller_names
 from tokenmill.executors.control.driver_lock import lock_run, mark_substitute
 from tokenmill.executors.control.outage import SCHEDULER_ALERT_SECONDS, SchedulerOutage
 from tokenmill.executors.events import read_events

@@ -5,6 +5,8 @@ processes   as processes of this machine; gpus shares its GPUs among them
 torchrun    on ranks that torchrun has started
 mpi/        as the ranks of an MPI world
 slurm/      as SLURM jobs
+
+capabilities has the protocols that a back end may follow beyond that interface.
 """
 
 __all__: list[str] = []

@@ -1,231 +1,27 @@
-"""Controllers: drivers that run as SLURM jobs, so that the user need not stay logged in.
+"""Controllers: drivers that run as jobs of the cluster, so that the user need not stay logged in.
 
     process   the driver runs where it was started (default)
-    job       the driver is a SLURM job; shortly before its time limit it submits its successor and ends
+    job       the driver is a job; shortly before its time limit it submits its successor and ends
     gate      no driver runs: a short job waits until all queued jobs have ended, reads the records, and
               submits the remaining work and the next gate, unless the run is complete or has failed
 
-A controller that starts first queues a standby, which SLURM starts only if the controller fails or is killed.
+A controller that starts first queues a standby, which starts only if the controller fails or is killed.
 
 Either kind applies the same rule to the same records as a driver in a terminal, which may be started at any
-time as well: the driver lock admits only one.
+time as well: the driver lock admits only one. Submitting them is the capability ``RunsControllers``.
 """
 
 import contextlib
-import hashlib
-import os
 import shlex
-import sys
-import time
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
-from typing import Any
 
-from tokenmill import storage
 from tokenmill.config import unknown
-from tokenmill.environment import variable
-from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
-from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit, warn_once
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.script import (
-    NAME_PREFIX,
-    Flags,
-    escaped,
-    exported,
-    header_line,
-    setup_lines,
-    with_site,
-)
-from tokenmill.executors.events import Event, record_event
-from tokenmill.executors.failures import error_class
-from tokenmill.executors.frozen.snapshot import code_lines, read_frozen, snapshot_path
-from tokenmill.executors.job import Resources
-from tokenmill.executors.launch import Executor, launches_of
-from tokenmill.executors.nodes.exclusions import excluded_nodes
-from tokenmill.executors.run_state import folders_of
-from tokenmill.object_store.sharing import user_name
+from tokenmill.errors import ConfigError
+from tokenmill.executors.backends.capabilities import RunsControllers
+from tokenmill.executors.launch import Executor
 
-__all__ = ["cancel_controllers", "check_kind", "hand_over", "leave_gate", "with_standby"]
+__all__ = ["check_kind", "hand_over", "leave_gate", "with_standby"]
 
 KINDS = ("process", "job", "gate")
-MAX_STANDBYS = 10
-"""Standbys in an hour after which the controller is taken to die of its own fault."""
-NOTICE_SECONDS = 120
-"""Notice before the time limit: enough to submit the successor while the scheduler is slow."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Controller:
-    """A driver that runs as a job."""
-
-    run_url: str
-    kind: str
-    """job or gate."""
-    token: str
-    """Unique name: eight hexadecimal digits."""
-    is_standby: bool = False
-    """Whether it starts only if the jobs that it waits for fail."""
-    exclude: tuple[str, ...] = ()
-    """Nodes to avoid."""
-
-    @property
-    def name(self) -> str:
-        """Name at the scheduler."""
-        return f"{NAME_PREFIX}-{self.kind}-{self.token}-c0"
-
-    @property
-    def url(self) -> str:
-        """Folder of its records."""
-        return storage.join(self.run_url, "controllers", self.token)
-
-
-def controller_script(controller: Controller, executor: SlurmExecutor, after: Sequence[str]) -> str:
-    """Batch script of a controller that starts once the job ids ``after`` have ended, in any state."""
-    site = executor.fitted_site
-    flags: Flags = {
-        "job-name": controller.name,
-        "comment": f"{NAME_PREFIX}:{controller.token}",
-        "output": f"{escaped(controller.url)}/%j.out",
-        "open-mode": "append",
-        "time": str(max(1, executor.controller_seconds // 60)),
-        "ntasks": "1",
-        "cpus-per-task": "1",
-        "mem": "1000M",
-        "export": exported(site),
-        "signal": f"B:USR1@{NOTICE_SECONDS}",
-        "partition": site.partition,
-        "account": site.account,
-        "qos": site.qos,
-        "dependency": f"{'afternotok' if controller.is_standby else 'afterany'}:{':'.join(after)}"
-        if after
-        else "",
-        "kill-on-invalid-dep": "yes" if controller.is_standby else "",
-        "exclude": ",".join(controller.exclude),
-        "requeue": True,  # restart the driver if its node fails
-    }
-    header = [header_line(*flag) for flag in with_site(flags, site, has_gpus=False).items()]
-    words = [site.python or sys.executable, "-u", "-m", "tokenmill.cli", "drive", controller.run_url]
-    lines = ["#!/bin/bash", *header, *setup_lines(site)]
-    lines += code_lines(snapshot_path(controller.run_url, read_frozen(controller.run_url)))
-    return "\n".join([*lines, "exec " + shlex.join([*words, "--controller", controller.kind]), ""])
-
-
-def start_controller(run_url: str, kind: str, executor: SlurmExecutor, after: Sequence[str] = ()) -> str:
-    """Submit a controller for an existing run, to start after the job ids ``after``; returns its job id.
-
-    Raises:
-        ConfigError: the folder is out of reach of compute nodes.
-        SubmissionError: SLURM refused.
-    """
-    controller = _new_controller(run_url, kind, executor)
-    while True:
-        try:
-            return _submit(controller, executor, after)
-        except QueueFullError as error:
-            warn_once(f"the controller waits for room in the queue: {error.got}")
-            time.sleep(executor.poll_seconds)
-
-
-def _new_controller(run_url: str, kind: str, executor: SlurmExecutor) -> Controller:
-    if not storage.is_local(run_url):
-        raise ConfigError("a controller needs a run folder on a shared file system", got=run_url)
-    run_url = storage.absolute(run_url)
-    exclude = executor.affordable_exclusions(Resources(), excluded_nodes(run_url), num_needed=1)
-    return Controller(run_url=run_url, kind=kind, token=os.urandom(4).hex(), exclude=exclude)
-
-
-def _submit(controller: Controller, executor: SlurmExecutor, after: Sequence[str]) -> str:
-    path = storage.join(controller.url, "controller.sbatch")
-    intent: dict[str, Any] = {"kind": controller.kind, "name": controller.name, "after": list(after)}
-    intent |= {"owner": user_name(os.getuid()), "cluster": executor.cluster_name}
-    intent |= {"is_standby": controller.is_standby}
-    storage.write_atomic(storage.join(controller.url, "intent.json"), storage.dump_json(intent))
-    storage.write_atomic(path, controller_script(controller, executor, after).encode())
-    job_id = submit(controller.name, str(storage.local_path(path)), f"{controller.kind} controller")
-    receipt = {"job_id": job_id, "name": controller.name}
-    storage.write_atomic(storage.join(controller.url, "receipt.json"), storage.dump_json(receipt))
-    return job_id
-
-
-@contextlib.contextmanager
-def with_standby(run_url: str, kind: str, executor: Executor, job_id: str) -> Iterator[None]:
-    """Keep a standby queued while the controller with this job id runs the block.
-
-    The standby stays only if the block is interrupted or loses the storage. Any other error would recur.
-    """
-    if kind == "process" or not job_id or not isinstance(executor, SlurmExecutor):
-        yield
-        return
-    _report_replacement(run_url, job_id)
-    # A requeued controller finds its standby under the same name.
-    token = hashlib.sha256(f"{storage.absolute(run_url)} {job_id}".encode()).hexdigest()[:8]
-    standby = replace(_new_controller(run_url, kind, executor), token=token, is_standby=True)
-    try:
-        if _count_recent_standbys(run_url) >= MAX_STANDBYS:
-            warn_once(f"{MAX_STANDBYS} controllers have died within an hour, so this one has no standby")
-        elif not _are_pending([standby.name]):
-            _submit(standby, executor, [job_id])
-    except SubmissionError as error:
-        warn_once(f"the controller has no standby: {error.what}: {error.got}")
-    is_needed = False
-    try:
-        yield
-    except BaseException as error:
-        is_needed = isinstance(error, KeyboardInterrupt) or error_class(error) == "storage"
-        raise
-    finally:
-        if not is_needed:
-            with contextlib.suppress(SubmissionError):  # it then finds nothing to do
-                cancel_jobs([standby.name])
-
-
-def _report_replacement(run_url: str, job_id: str) -> None:
-    """Raise an alert if this controller is a standby or was requeued, since its predecessor has then died."""
-    name = variable("SLURM_JOB_NAME")
-    restart = variable("SLURM_RESTART_COUNT") or "0"
-    if restart != "0" or any(each["name"] == name and each.get("is_standby") for each in _intents(run_url)):
-        text = f"the run's controller was killed or lost its node; SLURM job {job_id} has taken over"
-        record_event(run_url, Event(kind="restart", text=text, key=f"controller {job_id} {restart}"))
-
-
-def _count_recent_standbys(run_url: str) -> int:
-    """Number of standbys that had to start within the last hour, by their logs."""
-    root = storage.local_path(storage.join(run_url, "controllers"))
-    tokens = [each["name"].split("-")[-2] for each in _intents(run_url) if each.get("is_standby")]
-    ages = [
-        storage.age_seconds(str(log), run_url) for token in tokens for log in (root / token).glob("*.out")
-    ]
-    return sum(age is not None and age < 3600 for age in ages)
-
-
-def leave_gate(run_url: str, executor: Executor) -> str:
-    """Queue a gate behind a detached run, unless it has one; return what the user can expect."""
-    assert isinstance(executor, SlurmExecutor), "only a queue can be left alone"
-    after = _awaited_ids(run_url, executor)
-    if after is None:
-        return ""
-    try:
-        if not _has_pending_gate(run_url):
-            _submit(_new_controller(run_url, "gate", executor), executor, after)
-    except SubmissionError as error:
-        return (
-            "warning: this run will NOT continue after a failure or its last time limit, since SLURM "
-            f"refused the small job that submits what is left ({error.got or error.what}). Then type: "
-            f"tokenmill resume {shlex.quote(run_url)} --detach"
-        )
-    return "the run continues to its end: a small job behind the queued ones submits whatever is left"
-
-
-def _has_pending_gate(run_url: str) -> bool:
-    """Whether a gate is yet to start. It sees whatever is submitted until then, so one is enough."""
-    gates = [each for each in _intents(run_url) if each["kind"] == "gate" and not each.get("is_standby")]
-    return _are_pending([each["name"] for each in gates])
-
-
-def _are_pending(names: Sequence[str]) -> bool:
-    """Whether SLURM has a pending job with one of these names."""
-    query = ["squeue", "--all", "--noheader", "--states=PENDING", "--format=%j"]
-    return bool(names) and bool(run_client([*query, f"--name={','.join(names)}"]).strip())
 
 
 def check_kind(kind: str, executor: Executor) -> None:
@@ -236,10 +32,11 @@ def check_kind(kind: str, executor: Executor) -> None:
     """
     if kind not in KINDS:
         raise unknown("controller", kind, KINDS, "--controller")
-    if kind != "process" and not isinstance(executor, SlurmExecutor):
+    if kind != "process" and not isinstance(executor, RunsControllers):
         raise ConfigError(
-            "only on SLURM can a job drive a run",
+            "this executor cannot run a driver as a job",
             where=f"--controller {kind}",
+            expected="--executor slurm, or an executor with the methods of RunsControllers",
             got=f"--executor {executor.name}",
         )
 
@@ -248,47 +45,26 @@ def hand_over(run_url: str, kind: str, executor: Executor) -> str:
     """Submit the next controller of a run; returns its job id, or nothing if the run needs none.
 
     Raises:
-        SubmissionError: SLURM refused, or does not answer.
+        SubmissionError: the scheduler refused, or does not answer.
     """
-    assert isinstance(executor, SlurmExecutor), "check_kind has refused others"
-    after = _awaited_ids(run_url, executor)
-    if after is None:
-        return ""
-    with contextlib.suppress(SubmissionError):  # the submission waits for a controller that is down
-        if kind == "gate" and _has_pending_gate(run_url):
-            return ""
-    return start_controller(run_url, kind, executor, after if kind == "gate" else [])
+    assert isinstance(executor, RunsControllers), "check_kind has refused others"
+    return executor.hand_over(run_url, kind)
 
 
-def _awaited_ids(run_url: str, executor: SlurmExecutor) -> list[str] | None:
-    """Ids of the run's queued and running jobs; None if the run is complete or cancelled."""
-    folders = [folder for folder in folders_of(run_url).values() if folder.manifest() is None]
-    if all(folder.is_cancelled() for folder in folders):
-        return None
-    launches = [launch for folder in folders for launch in launches_of(folder)]
-    live = executor.live(launches)
-    waited = [launch for launch in launches if live is None or launch.token in live]
-    return [job_id for launch in waited for job_id in executor.job_ids(launch)]
+def leave_gate(run_url: str, executor: Executor) -> str:
+    """Queue a gate behind a detached run, unless it has one; return what the user can expect."""
+    if isinstance(executor, RunsControllers):
+        return executor.leave_gate(run_url)
+    return (
+        f"warning: this run will NOT continue after a failure, since the executor {executor.name} cannot "
+        f"queue a driver. Then type: tokenmill resume {shlex.quote(run_url)} --detach"
+    )
 
 
-def controller_names(run_url: str) -> list[str]:
-    """Names of all controllers that were ever submitted for a run."""
-    return [str(intent["name"]) for intent in _intents(run_url)]
-
-
-def _intents(run_url: str) -> list[dict[str, Any]]:
-    folder = storage.join(run_url, "controllers")
-    urls = [storage.join(folder, token, "intent.json") for token in storage.list_names(folder)]
-    return [storage.read_json(url) for url in urls if storage.exists(url)]
-
-
-def cancel_controllers(run_url: str) -> None:
-    """Cancel the controllers of a run, if it has any.
-
-    Deprecated: use ``tokenmill.operations.cancel.cancel``, which cancels the run with its controllers.
-
-    Raises:
-        SubmissionError: the scheduler does not answer.
-    """
-    if names := controller_names(run_url):
-        cancel_jobs(names)
+def with_standby(
+    run_url: str, kind: str, executor: Executor, job_id: str
+) -> contextlib.AbstractContextManager[None]:
+    """Keep a standby queued while the controller with this job id runs the block."""
+    if kind == "process" or not job_id or not isinstance(executor, RunsControllers):
+        return contextlib.nullcontext()
+    return executor.standby(run_url, kind, job_id)

@@ -21,9 +21,9 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, JobError, QueueFullError, SubmissionError
+from tokenmill.executors.backends.capabilities import KeepsQueueView
 from tokenmill.executors.backends.gpus import SharesGpus
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.changes import is_outdated, renew_plan, warn_of_changes
+from tokenmill.executors.changes import renew_plan
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
 from tokenmill.executors.control.job_progress import JobProgress
 from tokenmill.executors.control.outage import SchedulerOutage
@@ -39,9 +39,9 @@ from tokenmill.executors.control.postmortem import (
     losses,
     next_resources,
 )
+from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.frozen.updates import prepare_code, resume_command
-from tokenmill.executors.graph import Node, lay_out, refuse_foreign, write_run
-from tokenmill.executors.inputs.pins import pin_inputs
+from tokenmill.executors.graph import Node, lay_out, refuse_foreign
 from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.latest import refresh_latest, show_latest
 from tokenmill.executors.launch import (
@@ -49,13 +49,13 @@ from tokenmill.executors.launch import (
     Executor,
     Launch,
     Scheduler,
+    check_recorded,
     launches_of,
     new_token,
 )
 from tokenmill.executors.leases import LaunchMonitor
 from tokenmill.executors.planning.forecast import Forecast, JobSize
 from tokenmill.executors.planning.widths import LaunchSizer
-from tokenmill.executors.quota.restore import restore_released
 from tokenmill.executors.run_state import JobStatus, job_status
 from tokenmill.object_store.retries import Backoff
 
@@ -102,11 +102,14 @@ def run_recipe(
     """
     run_url = storage.absolute(run_url)
     if detach and not executor.queues:
-        raise ConfigError("only the slurm executor can be left alone", got=f"--detach with {executor.name}")
+        raise ConfigError(
+            "only the slurm executor, or another that queues, can be left alone",
+            got=f"--detach with {executor.name}",
+        )
     nodes = lay_out(recipe, run_url)
     refuse_foreign(recipe, run_url)
     with lock_run(run_url, is_brief=detach) as lock:
-        _prepare(recipe, run_url, nodes, retry_failed=retry_failed, is_successor=relay is not None)
+        prepare_run(recipe, run_url, nodes, retry_failed=retry_failed, is_successor=relay is not None)
         prepare_code(run_url, nodes, executor, is_successor=relay is not None)
         complete = refresh_latest(run_url)
         driver = Driver(nodes, executor, lock)
@@ -128,28 +131,6 @@ def run_recipe(
             else f"tokenmill logs {folder} --failed; then {resume_command(run_url)}",
         )
     return driver.statuses()
-
-
-def _prepare(
-    recipe: Recipe, run_url: str, nodes: Mapping[str, Node], *, retry_failed: bool, is_successor: bool
-) -> None:
-    """Record the run, and clear the cancellations and failures that no longer apply."""
-    new_tolerance = {
-        name
-        for name, node in nodes.items()
-        if storage.exists(node.folder.at("job.yaml")) and node.folder.job.tolerance != node.job.tolerance
-    }
-    write_run(recipe, run_url, nodes)
-    restore_released(nodes)
-    folders = [node.folder for node in nodes.values()]
-    pin_inputs(run_url, folders, retry_failed=retry_failed, is_successor=is_successor)
-    for name, node in nodes.items():
-        if not is_successor:
-            storage.remove(node.folder.at("cancelled.json"))
-            node.folder.reset_idle_launches()
-            warn_of_changes(node.folder)
-        if retry_failed or name in new_tolerance or is_outdated(node.folder):  # outdated: inputs were fixed
-            node.folder.release()
 
 
 class Driver:
@@ -429,6 +410,7 @@ class Driver:
         except SubmissionError as error:
             _refuse(node.job.name, progress, error)
             return False
+        check_recorded(launch, self.executor)
         self.launch_seconds += time.monotonic() - began
         live.add(launch.token)
         progress.launches.append(launch)
@@ -469,7 +451,7 @@ class Driver:
     def statuses(self) -> list[JobStatus]:
         """State of every job."""
         statuses: list[JobStatus] = []
-        queue = self.executor.last_queue if isinstance(self.executor, SlurmExecutor) else None
+        queue = self.executor.last_queue if isinstance(self.executor, KeepsQueueView) else None
         for name, node in self.nodes.items():
             status = self._complete.get(name) or job_status(node.folder, queue=queue)
             if status.state == "complete":

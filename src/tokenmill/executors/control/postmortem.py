@@ -11,7 +11,7 @@ from tokenmill.executors.failures import (
     quarantine_reason,
 )
 from tokenmill.executors.job import Resources
-from tokenmill.executors.launch import Launch
+from tokenmill.executors.launch import Launch, is_queued
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.nodes.blame import judge_attempt, read_verdicts, report_stop
 from tokenmill.executors.nodes.exclusions import (
@@ -72,7 +72,7 @@ def classify_losses(
         failed |= {record["shard"] for record in of_launch if record["outcome"] == "lost"}
     if failed - folder.done():
         _blame_nodes(folder, launch, of_launch)
-    if folder.job.layout == "gang" and folder.intent(launch).get("executor") == "slurm":
+    if folder.job.layout == "gang" and is_queued(folder, launch):
         for attempt in {record["attempt"] for record in of_launch if record["outcome"] == "stopped"}:
             report_stop(folder, attempt)  # unless its supervisor has, or the attempt has a verdict
     failed -= folder.done() | set(folder.quarantined())
@@ -88,7 +88,7 @@ def classify_losses(
 
 def _blame_nodes(folder: JobFolder, launch: str, records: Sequence[Mapping[str, Any]]) -> None:
     """Exclude the nodes that the failed attempts of a launch point to, before the job is blamed."""
-    on_cluster = folder.intent(launch).get("executor") == "slurm"
+    on_cluster = is_queued(folder, launch)
     failed = [record for record in records if record["outcome"] in ("running", "error", "lost")]
     if folder.job.layout == "gang":
         judged = {verdict.attempt for verdict in read_verdicts(folder)}

@@ -18,7 +18,7 @@ from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import worker
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.capabilities import FreezesCode
 from tokenmill.executors.changes import describe_changes, record_modules, warn_of_changed_modules
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.frozen.archives import PACKAGE, archive_name, tokenmill_files
@@ -49,12 +49,12 @@ def prepare_code(run_url: str, nodes: Mapping[str, Node], executor: Executor, *,
     Args:
         run_url: the run folder, whose driver lock the caller holds.
         nodes: all jobs of the run.
-        executor: only that for SLURM freezes code.
+        executor: only one with the capability freezes code.
         is_successor: this driver takes over from another, so it keeps the snapshot.
     """
     frozen = read_frozen(run_url)
-    folders = site_folders(executor.site) if isinstance(executor, SlurmExecutor) else []
-    if not isinstance(executor, SlurmExecutor) or not can_freeze(run_url):
+    folders = site_folders(executor.site) if isinstance(executor, FreezesCode) else []
+    if not isinstance(executor, FreezesCode) or not can_freeze(run_url):
         _leave_snapshot(run_url, frozen, executor)
         frozen = None
     elif frozen is None or not (is_successor or executor.code.keeps_snapshot):
@@ -98,7 +98,7 @@ def _freeze(run_url: str, snapshot: Snapshot, before: FrozenCode | None) -> Froz
 
 def _leave_snapshot(run_url: str, before: FrozenCode | None, executor: Executor) -> None:
     """Stop using a snapshot, so that a later return to SLURM does not go back to older code."""
-    if isinstance(executor, SlurmExecutor) and storage.is_local(run_url):  # it refuses other folders
+    if isinstance(executor, FreezesCode) and storage.is_local(run_url):  # it refuses other folders
         _log.warning(
             "the code is not frozen, so edits change queued tasks: PYTHONPATH cannot name %s. "
             "Choose a --run-dir without a colon",

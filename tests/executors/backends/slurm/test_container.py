@@ -18,9 +18,9 @@ from tokenmill import config
 from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors import worker
 from tokenmill.executors.backends.slurm.container import Container
+from tokenmill.executors.backends.slurm.controller import Controller, controller_script
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.site import Site
-from tokenmill.executors.control.controller import Controller, controller_script
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.graph import lay_out, write_run

@@ -12,14 +12,21 @@ import re
 import shutil
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import cached_property
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.activity import unseen_launches
-from tokenmill.executors.backends.slurm import limits
-from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit, warn_once
+from tokenmill.executors.backends.slurm import controller, limits
+from tokenmill.executors.backends.slurm.client import (
+    cancel_jobs,
+    check_programs,
+    run_client,
+    submit,
+    warn_once,
+)
 from tokenmill.executors.backends.slurm.container import HostView, missing_image, other_form, write_wrapper
 from tokenmill.executors.backends.slurm.container_faults import check_last_start, image_error
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
@@ -78,6 +85,11 @@ class SlurmExecutor:
         if fault := other_form(site.python, site.flags, site.srun_args):
             warn_once(f"site {site.name}: {fault}")
 
+    def check(self) -> None:
+        """As ``ChecksMachine.check``; a dry run needs none of SLURM's programs."""
+        if not self._dry_run:
+            check_programs()
+
     @cached_property
     def fitted_site(self) -> Site:
         """The site, with the flags that its cluster needs."""
@@ -97,6 +109,18 @@ class SlurmExecutor:
         """As ``Scheduler.obstacle``."""
         jobs = self.last_queue.jobs(launch.token) or []
         return obstacle_of([(job.state, job.reason, job.partition) for job in jobs])
+
+    def hand_over(self, run_url: str, kind: str) -> str:
+        """As ``RunsControllers.hand_over``."""
+        return controller.hand_over(run_url, kind, self)
+
+    def leave_gate(self, run_url: str) -> str:
+        """As ``RunsControllers.leave_gate``."""
+        return controller.leave_gate(run_url, self)
+
+    def standby(self, run_url: str, kind: str, job_id: str) -> AbstractContextManager[None]:
+        """As ``RunsControllers.standby``."""
+        return controller.with_standby(run_url, kind, self, job_id)
 
     @property
     def cluster_name(self) -> str:
@@ -135,8 +159,8 @@ class SlurmExecutor:
                 num_nodes = count_needed_nodes(self._fitted(launch).asked, self.site, self._cluster)
             jobs |= {job_name(launch, chunk): num_nodes for chunk in chunks_of(launch, self.max_array_size)}
         for run_url in {launch.folder.run_url for launch in launches}:
-            for controller in controllers_of(run_url):
-                jobs |= {f"{NAME_PREFIX}-{kind}-{controller.token}-c0": 1 for kind in ("job", "gate")}
+            for each in controllers_of(run_url):
+                jobs |= {f"{NAME_PREFIX}-{kind}-{each.token}-c0": 1 for kind in ("job", "gate")}
         return update_exclusions(jobs, excluded, cleared, controller_nodes())
 
     def failed_hosts(self, launch: Launch) -> list[str]:
@@ -241,7 +265,7 @@ class SlurmExecutor:
             raise QueueFullError("the job is queued when its parents are complete", where=launch.folder.url)
         chunks, job_id = chunks_of(launch, self.max_array_size), ""
         self.code.record(launch)
-        record_intent(self._fitted(launch), self.name, self.cluster_name)
+        record_intent(self._fitted(launch), SlurmExecutor.name, self.cluster_name)
         for chunk in chunks:
             try:
                 job_id = self._submit(launch, chunk, job_id if chunk.segment else "")

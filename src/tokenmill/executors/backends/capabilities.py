@@ -1,0 +1,72 @@
+"""Capabilities of executors beyond ``launch.Executor``; callers ask for these, never for a class.
+
+An executor has a capability if it has its attributes, without inheriting anything. ``launch`` has two more,
+``Scheduler`` and ``ChoosesNodes``, and ``backends.gpus`` has ``SharesGpus``.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
+
+from tokenmill.executors.launch import Launch
+
+if TYPE_CHECKING:
+    from tokenmill.executors.backends.slurm.queue_view import QueueView
+    from tokenmill.executors.backends.slurm.site import Site
+    from tokenmill.executors.frozen.launches import LaunchCode
+
+__all__ = ["ChecksMachine", "DescribesQueue", "FreezesCode", "HasSite", "KeepsQueueView", "RunsControllers"]
+
+
+@runtime_checkable
+class ChecksMachine(Protocol):
+    """An executor that needs programs or libraries on the machine of the driver."""
+
+    def check(self) -> None:
+        """Raise a ``TokenmillError`` if one is missing; it is called before anything is written."""
+
+
+@runtime_checkable
+class HasSite(Protocol):
+    """An executor with a site's file, whose prices, secrets and notification targets apply to its runs."""
+
+    site: "Site"
+
+
+@runtime_checkable
+class FreezesCode(HasSite, Protocol):
+    """An executor whose tasks import from the run's snapshot of the code."""
+
+    code: "LaunchCode"
+
+
+@runtime_checkable
+class DescribesQueue(Protocol):
+    """An executor that explains its queue, for ``plan``, ``status --watch`` and ``explain``."""
+
+    def limits(self) -> list[str]:
+        """Return a sentence for each limit on submissions."""
+
+    def pending(self, launches: Sequence[Launch]) -> Mapping[tuple[str, str], int] | None:
+        """Return the numbers of queued tasks by launch token and reason; None if that is unknown now."""
+
+
+@runtime_checkable
+class KeepsQueueView(Protocol):
+    """An executor that keeps the scheduler's last answer, so that the driver's progress costs no query."""
+
+    last_queue: "QueueView"
+
+
+@runtime_checkable
+class RunsControllers(Protocol):
+    """An executor that can submit ``tokenmill drive RUN --controller KIND`` as a job."""
+
+    def hand_over(self, run_url: str, kind: str) -> str:
+        """Submit the next controller; return its job id, or nothing if the run needs none."""
+
+    def leave_gate(self, run_url: str) -> str:
+        """Queue a gate behind a detached run; return a sentence that says what the user can expect."""
+
+    def standby(self, run_url: str, kind: str, job_id: str) -> AbstractContextManager[None]:
+        """Keep a controller queued that replaces the one with this job id if that dies inside the block."""

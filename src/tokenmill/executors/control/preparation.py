@@ -1,0 +1,34 @@
+"""The changes that a driver makes to the run folder before its first poll."""
+
+from collections.abc import Mapping
+
+from tokenmill import storage
+from tokenmill.executors.changes import is_outdated, warn_of_changes
+from tokenmill.executors.graph import Node, write_run
+from tokenmill.executors.inputs.pins import pin_inputs
+from tokenmill.executors.job import Recipe
+from tokenmill.executors.quota.restore import restore_released
+
+__all__ = ["prepare_run"]
+
+
+def prepare_run(
+    recipe: Recipe, run_url: str, nodes: Mapping[str, Node], *, retry_failed: bool, is_successor: bool
+) -> None:
+    """Record the run, and clear the cancellations and failures that no longer apply."""
+    new_tolerance = {
+        name
+        for name, node in nodes.items()
+        if storage.exists(node.folder.at("job.yaml")) and node.folder.job.tolerance != node.job.tolerance
+    }
+    write_run(recipe, run_url, nodes)
+    restore_released(nodes)
+    folders = [node.folder for node in nodes.values()]
+    pin_inputs(run_url, folders, retry_failed=retry_failed, is_successor=is_successor)
+    for name, node in nodes.items():
+        if not is_successor:
+            storage.remove(node.folder.at("cancelled.json"))
+            node.folder.reset_idle_launches()
+            warn_of_changes(node.folder)
+        if retry_failed or name in new_tolerance or is_outdated(node.folder):  # outdated: inputs were fixed
+            node.folder.release()

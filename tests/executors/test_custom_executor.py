@@ -1,0 +1,108 @@
+"""The executor of docs/executors.md passes the contract, and works with the commands over a run."""
+
+import importlib
+import json
+import re
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from entries import SUPPORT
+from entries import make_recipe as make_slow_recipe
+from run_folders import wait_for_workers
+from typer.testing import CliRunner
+
+from tokenmill.cli import app
+from tokenmill.cli.placement import PlacementOptions, make_executor
+from tokenmill.errors import ConfigError
+from tokenmill.executors.graph import lay_out, write_run
+from tokenmill.executors.run_state import recipe_status
+from tokenmill.testing.executors import ExecutorContract
+
+ROOT = Path(__file__).parents[2]
+NAME = "background.Background"
+FAULTY = """
+class NoCancel(Background):
+    cancel = property()
+
+class NeedsHost(Background):
+    def __init__(self, host):
+        pass
+
+class Unrecorded(Background):
+    def launch(self, launch):
+        pass
+"""
+
+
+@pytest.fixture(autouse=True)
+def _module(tmp_path, monkeypatch):
+    source = re.findall(r"```python\n(.*?)```", (ROOT / "docs/executors.md").read_text(), re.DOTALL)[0]
+    (tmp_path / "background.py").write_text(source + FAULTY)
+    monkeypatch.syspath_prepend(str(tmp_path))
+    monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=":")
+    importlib.invalidate_caches()
+    yield
+    sys.modules.pop("background", None)
+
+
+@pytest.fixture
+def run(text_folder, tmp_path):
+    recipe = make_slow_recipe(text_folder, shards=2, tasks=1, seconds=600.0)
+    recipe = type(recipe)(name=recipe.name, inputs=recipe.inputs, jobs=recipe.jobs[:1])
+    write_run(recipe, str(tmp_path / "run"), lay_out(recipe, str(tmp_path / "run")))
+    return tmp_path / "run"
+
+
+class TestBackground(ExecutorContract):
+    @pytest.fixture
+    def executor(self):
+        return make_executor(PlacementOptions(executor=NAME))
+
+
+def invoke(*words, code=0):
+    done = CliRunner().invoke(app, [str(word) for word in words])
+    assert done.exit_code == code, done.output
+    return done.output
+
+
+def test_a_detached_run_is_shown_protected_and_cancelled(run):
+    assert "will NOT continue" in invoke("resume", run, "--executor", NAME, "--detach")
+    [pid] = wait_for_workers(run, 1)
+    try:
+        assert json.loads(invoke("status", run, "--json"))["jobs"][0]["state"] == "running"
+        assert "may still be queued" in invoke("gc", run, "--executor", "local", code=1)
+    finally:
+        invoke("cancel", run)
+    deadline = time.monotonic() + 60
+    while Path(f"/proc/{pid}/cmdline").exists() and Path(f"/proc/{pid}/cmdline").read_bytes():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+    assert recipe_status(str(run))[0].state == "cancelled"
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"executor": "background.Backgrund"}, "did you mean 'Background'"),
+        ({"executor": "background.NoCancel"}, r"(?s)lacks cancel.*background\.py"),
+        ({"executor": "background.NeedsHost"}, "'host'"),
+        ({"executor": NAME, "site": "example"}, "has no option --site"),
+    ],
+)
+def test_a_wrong_class_is_refused_before_anything_is_written(options, message):
+    with pytest.raises(ConfigError, match=message):
+        make_executor(PlacementOptions(**options))
+
+
+def test_missing_capabilities_and_records_are_named(run):
+    assert "RunsControllers" in invoke("resume", run, "--executor", NAME, "--controller", "job", code=1)
+    assert "record_intent" in invoke("resume", run, "--executor", "background.Unrecorded", code=1)
+
+
+def test_only_the_back_end_asks_whether_an_executor_is_slurms():
+    asking = re.compile(r"isinstance\([^)]*SlurmExecutor|[=!]= \"slurm\"")
+    files = [path for path in (ROOT / "src").rglob("*.py") if "backends/slurm" not in path.as_posix()]
+    # it reads the launch records that do not say whether their executor queues
+    assert [path.name for path in files if asking.search(path.read_text())] == ["launch.py"]
