@@ -11,7 +11,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.selection.copies import original_id
 from tokenmill.tokens.engine import Encoded
 
-__all__ = ["is_heldout"]
+__all__ = ["choose_heldout", "is_chosen", "is_heldout"]
 
 _DOCUMENTS_PER_HELDOUT = 10  # a minimum must not take much of a small corpus from the training
 

@@ -37,6 +37,7 @@ __all__ = [
     "is_listed",
     "is_offline",
     "note_cached_commit",
+    "probe_file",
 ]
 
 _URL = re.compile(r"hf://(datasets/)?([^/@]+/[^/@]+)(?:@(refs/(?:convert|pr)/[^/]+|[^/]+))?(?:/(.*))?")

@@ -20,9 +20,13 @@ __all__ = [
     "find_cached_file",
     "is_commit",
     "read_alias",
+    "read_blob_sizes",
+    "read_commit",
     "read_listing",
+    "snapshot_folder",
     "url_of_snapshot",
     "write_alias",
+    "write_commit",
     "write_listing",
 ]
 
