@@ -180,7 +180,7 @@ def test_what_cannot_be_loaded_is_refused_before_the_weights(command, run, hub, 
 
 
 def test_the_early_check_knows_the_methods_that_are_dequantized():
-    assert tuple(METHODS) == stored._QUANTIZATION_METHODS
+    assert set(METHODS) == set(stored.QuantizationMethod)
 
 
 @pytest.mark.parametrize("command", ["plan", "dry-run"])

@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Any, Literal
 
 from tokenmill import storage
@@ -29,6 +30,7 @@ from tokenmill.values import plain
 
 __all__ = [
     "ModelSummary",
+    "QuantizationMethod",
     "StoredModel",
     "check_quantization_method",
     "check_supported",
@@ -40,12 +42,21 @@ __all__ = [
 
 _CONFIG_NAME = "config.json"
 _WEIGHT_SUFFIXES = (".safetensors", ".bin")
-_QUANTIZATION_METHODS = ("fp8", "compressed-tensors", "gptq", "awq", "mxfp4", "bitsandbytes")
-"""The keys of ``dequantise.METHODS``, which needs torch."""
 _GGUF_HEAD_BYTES = 4096
 _GGUF_ARCHITECTURE = re.compile(rb"general\.architecture\x08\0{3}(.)\0{7}(?=.{64})", re.DOTALL)
 """The key, the type of a string and its length, with room for the string itself."""
 _COMMON_SIZES = {"vocab_size": "vocab_size", "hidden_size": "hidden_size", "num_layers": "num_hidden_layers"}
+
+
+class QuantizationMethod(StrEnum):
+    """The values of ``quant_method`` that an import reads; ``dequantise.METHODS`` has their formats."""
+
+    FP8 = "fp8"
+    COMPRESSED_TENSORS = "compressed-tensors"
+    GPTQ = "gptq"
+    AWQ = "awq"
+    MXFP4 = "mxfp4"
+    BITSANDBYTES = "bitsandbytes"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -165,11 +176,11 @@ def _check_remote_gguf(url: str) -> None:
 def check_quantization_method(options: Any, *, where: str) -> None:
     """Raise ``FormatError`` if the method of a ``quantization_config`` is unknown."""
     name = str(options.get("quant_method") if isinstance(options, Mapping) else options)
-    if name not in _QUANTIZATION_METHODS:
+    if name not in list(QuantizationMethod):
         raise FormatError(
             "unknown quantisation method",
             where=f"{where}, quantization_config.quant_method",
-            expected=", ".join(_QUANTIZATION_METHODS),
+            expected=", ".join(QuantizationMethod),
             got=name,
             fix="take the model with its weights in bfloat16",
         )

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from tokenmill.errors import FormatError
 from tokenmill.models.huggingface.weight_files import WeightSource
-from tokenmill.models.stored import check_quantization_method
+from tokenmill.models.stored import QuantizationMethod, check_quantization_method
 
 __all__: list[str] = []
 
@@ -236,11 +236,11 @@ def _mxfp4(parts: Parts, _: Options) -> Tensor:
 _SCALED = (".weight", ".weight_zero_point")
 METHODS: Mapping[str, tuple[_Method, ...]] = MappingProxyType(
     {
-        "fp8": (
+        QuantizationMethod.FP8: (
             _Method(mark=".weight_scale_inv", others=_SCALED, unpack=_scaled),
             _Method(mark=".weight_scale", others=_SCALED, unpack=_scaled),
         ),
-        "compressed-tensors": (
+        QuantizationMethod.COMPRESSED_TENSORS: (
             _Method(
                 mark=".weight_packed",
                 others=(".weight_scale", ".weight_shape", ".weight_zero_point", ".weight_g_idx"),
@@ -248,10 +248,12 @@ METHODS: Mapping[str, tuple[_Method, ...]] = MappingProxyType(
             ),
             _Method(mark=".weight_scale", others=_SCALED, unpack=_scaled),
         ),
-        "gptq": (_Method(mark=".qweight", others=(".qzeros", ".scales", ".g_idx"), unpack=_gptq),),
-        "awq": (_Method(mark=".qweight", others=(".qzeros", ".scales"), unpack=_awq),),
-        "mxfp4": (_Method(mark="_blocks", others=("_scales",), unpack=_mxfp4, weight=""),),
-        "bitsandbytes": (
+        QuantizationMethod.GPTQ: (
+            _Method(mark=".qweight", others=(".qzeros", ".scales", ".g_idx"), unpack=_gptq),
+        ),
+        QuantizationMethod.AWQ: (_Method(mark=".qweight", others=(".qzeros", ".scales"), unpack=_awq),),
+        QuantizationMethod.MXFP4: (_Method(mark="_blocks", others=("_scales",), unpack=_mxfp4, weight=""),),
+        QuantizationMethod.BITSANDBYTES: (
             _Method(
                 mark=".weight.absmax",
                 others=(
