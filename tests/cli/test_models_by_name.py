@@ -183,10 +183,11 @@ def test_the_early_check_knows_the_methods_that_are_dequantized():
     assert set(METHODS) == set(stored.QuantizationMethod)
 
 
-@pytest.mark.parametrize("command", ["plan", "dry-run"])
+@pytest.mark.parametrize("command", PLANS)
 def test_a_plan_names_the_commit_and_fetches_no_weights(command, run, hub, files):
     commit = hub.commit("team/small", files)
-    assert f"inputs.model: hf://team/small@{commit}" in run(command)
+    label = "weights of small" if command == "evaluate-dry-run" else "inputs.model"
+    assert f"{label}: hf://team/small@{commit}" in run(command)
     assert transferred(hub) == sorted(name for name in files.keys() - UNUSED.keys() if name not in SHARDS)
 
 
@@ -318,6 +319,12 @@ def split_gguf(path, folder):
     writer.write_tensors_to_file()
     writer.close()
     return {part.name: part.read_bytes() for part in folder.glob("small-Q8_0-*.gguf")}
+
+
+def test_a_dry_run_of_an_evaluation_fetches_no_gguf_file(run, hub, exported):
+    commit = hub.commit("team/small", {"small-Q8_0.gguf": (exported / "model.gguf").read_bytes()})
+    assert f"@{commit}" in run("evaluate-dry-run", "team/small:Q8_0")
+    assert transferred(hub) == []
 
 
 @pytest.mark.slow_except("generate")

@@ -100,9 +100,9 @@ class EvaluationRunOptions:
     ] = ""
     run_dir: Annotated[str, _option("--run-dir", "Folder of the run. Default: runs/MODEL-SUITE.", "DIR")] = ""
     overrides: SetOption = None
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Fetch and check, show the plan and stop.")] = (
-        False
-    )
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Fetch benchmarks but no weights, show the plan and stop.")
+    ] = False
     detach: DetachOption = False
     controller: ControllerOption = "process"
 
@@ -128,7 +128,9 @@ def evaluate_models(
     if not options.dry_run:
         serve_torchrun_rank(placement, run_dir)
     section |= _device(options.device, placement)
-    located = {name: _locate(place, options.tokenizer) for name, place in places.items()}
+    located = {
+        name: _locate(place, options.tokenizer, is_dry_run=options.dry_run) for name, place in places.items()
+    }
     origins = {name: _find_origin(places[name], weights) for name, (weights, _) in located.items()}
     for name, origin in origins.items():
         print_origin(origin, output, label=f"weights of {name}")
@@ -199,14 +201,14 @@ def _recipe(located: Mapping[str, tuple[str, str]], section: Mapping[str, Any]) 
     return Values(mapping, Place(COMMAND))
 
 
-def _locate(place: str, tokenizer: str) -> tuple[str, str]:
+def _locate(place: str, tokenizer: str, *, is_dry_run: bool) -> tuple[str, str]:
     """Recipe inputs of a model and of its tokenizer; the latter is empty if the model brings its own."""
     run, colon, _ = place.rpartition(":")
     run = run if colon and _is_run(run) else place
     if _is_run(run):
         checkpoint = place if run != place else _last(run, "checkpoint", "tokenmill status " + run)
         return checkpoint, tokenizer or _last(run, "tokenizer", "name it: --tokenizer PATH")
-    found = fetch_model(path_or_hub(place), place)
+    found = fetch_model(path_or_hub(place), place, is_dry_run=is_dry_run)
     url = storage.absolute(found)
     if not storage.list_files(url):
         raise InputError("no model here", where=place, got="no such file or folder", fix="check the path")

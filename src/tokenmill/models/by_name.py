@@ -8,12 +8,13 @@ from tokenmill.models.stored import check_supported, find_model
 __all__ = ["fetch_model"]
 
 
-def fetch_model(url: str, place: str) -> str:
+def fetch_model(url: str, place: str, *, is_dry_run: bool = False) -> str:
     """Return the local folder or GGUF file of a model on the Hub, and any other URL as it is.
 
     Args:
         url: as ``path_or_hub`` returns it.
         place: the model as the user named it.
+        is_dry_run: fetch no weights; if the cache lacks some, return the URL of the model's commit.
 
     Raises:
         InputError: there is not one whole model, or the Hub refuses.
@@ -28,4 +29,4 @@ def fetch_model(url: str, place: str) -> str:
     model.check_weights()
     if stored := find_model({each: each for each in model.urls}):
         check_supported(stored)
-    return model.download()
+    return model.url if is_dry_run and not model.has_cached_weights() else model.download()

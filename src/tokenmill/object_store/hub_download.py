@@ -87,9 +87,13 @@ class HubModel:
         # A use as a tokenizer must not lead a model's revision to a commit whose weights are not here.
         revision = self._revision or "main"
         is_kept = not paths and hub_cache.read_commit(import_library(), self._place.repository, revision)
-        self._record("" if is_kept and self._find_missing(self._weight_paths()) else revision)
+        self._record("" if is_kept and not self.has_cached_weights() else revision)
         snapshot = hub_cache.snapshot_folder(import_library(), self._place.repository, self._place.revision)
         return str(snapshot / self._place.path)
+
+    def has_cached_weights(self) -> bool:
+        """Return whether ``download`` would find all weights in the cache."""
+        return not self._find_missing(self._weight_paths())
 
     def check_weights(self) -> None:
         """Raise ``InputError`` unless the URL leads to the weights of exactly one model."""
