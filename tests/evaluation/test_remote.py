@@ -2,7 +2,9 @@
 
 import functools
 import json
+import re
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +20,7 @@ from tokenmill.evaluation.runner import run
 from tokenmill.executors.job import Piece, Task
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.engine import load_engine
+from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.tokens.files import load_tokenizer
 
 KEY = "sk-0123456789abcdef"
@@ -199,3 +202,24 @@ def test_there_is_one_model_to_ask(trained_model: TrainedModel, server: Server, 
     with pytest.raises(ConfigError, match="held-out tokens need a checkpoint"):
         run(asked_of(server), trained_model.task(tmp_path, checkpoint=(), heldout=heldout))
     assert not server.received
+
+
+@pytest.mark.parametrize(
+    ("defaults", "sampling", "named"),
+    [
+        ({"repetition_penalty": 1.1, "top_k": 20}, {}, ["repetition_penalty 1.1"]),
+        ({"repetition_penalty": 1.0, "top_k": 20, "top_p": 0.8}, {"temperature": 0.6}, ["top_k 20"]),
+        ({"top_k": 20, "temperature": 0.7}, {"temperature": 0.6, "top_k": 5}, []),
+        ({}, {"temperature": 0.6}, []),
+    ],
+)
+def test_defaults_of_the_server_that_change_the_answers_get_a_warning(
+    trained_model, server, tmp_path, defaults, sampling, named
+):
+    server.sampling_defaults = defaults
+    config = asked_of(server)
+    config = replace(config, writing=replace(config.writing, sampling=SamplingConfig(**sampling)))
+    task = remote_task(trained_model, tmp_path, questions(tmp_path))
+    run(config, task)
+    notes = [each for each in task.report.figures if each["title"].startswith("Warnings of the endpoint")]
+    assert [re.search("its own (.*), so scores", each["rows"][0][0])[1] for each in notes] == named

@@ -89,6 +89,7 @@ class Server(ThreadingHTTPServer):
         self.clients: set[Any] = set()
         self.turns: list[str] = []
         self.turn = threading.Condition()
+        self.sampling_defaults: dict[str, float] = {}
         self.tls: ssl.SSLContext | None = None
         self.url = f"http://127.0.0.1:{self.server_port}/v1"
 
@@ -121,6 +122,14 @@ class Handler(BaseHTTPRequestHandler):
         with server.turn:
             server.turns = server.turns[1:]
             server.turn.notify_all()
+
+    def do_GET(self) -> None:
+        """List the model as ``tokenmill serve`` does if it has defaults; else be a server without a list."""
+        defaults = self.server.sampling_defaults
+        if defaults and urlsplit(self.path).path == "/v1/models":
+            self.answer(200, {"data": [{"id": "small", "sampling_defaults": defaults}]})
+        else:
+            self.answer(404, b"Not Found")
 
     def do_CONNECT(self) -> None:
         """As a proxy that is the server as well."""

@@ -60,6 +60,7 @@ def evaluate_shard(config: EvaluateConfig, task: Task) -> tuple[Record, list[Rec
     with open_backend(task, config.engine, writing, config.endpoint, as_chat=config.as_chat) as backend:
         header = make_header(config, backend, manager)
         _warn_of_template(backend, questions, task)
+        _warn_of_server_defaults(backend, questions, task)
         records = evaluate_resumably(questions, backend, task, _journal_key(header))
     if task.rank == 0:
         update_counters(records, task)
@@ -80,6 +81,20 @@ def _warn_of_template(backend: ModelBackend, questions: Sequence[Question], task
             "the chat template opens the reasoning, so choices are scored as its first words. Set "
             "asks={'*': {formulation: generative}}, or replace as_chat with writing.as_chat"
         )
+
+
+def _warn_of_server_defaults(backend: ModelBackend, questions: Sequence[Question], task: Task) -> None:
+    """Warn if an endpoint generates with sampling options that the evaluation has not asked for."""
+    if backend.endpoint is None or not any(isinstance(one, Problem) for one in questions):
+        return
+    if defaults := backend.endpoint.find_applied_defaults(backend.writing.sampling):
+        listed = ", ".join(f"{key} {value}" for key, value in defaults.items())
+        warning = (
+            f"the endpoint generates with its own {listed}, so scores may differ from those of the model "
+            "itself; start tokenmill serve with --no-generation-config"
+        )
+        task.log.warning("%s", warning)
+        task.report.note(f"Warnings of the endpoint of {task.job.name}", warning, kind="warning")
 
 
 def _journal_key(header: Record) -> bytes:

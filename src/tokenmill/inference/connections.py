@@ -95,31 +95,40 @@ class ConnectionPool:
 
     def post(self, body: bytes) -> tuple[int, Message, bytes]:
         """Post a body, and return status, headers and body of the response; raises as ``http.client``."""
+        return self._send("POST", body)
+
+    def get(self) -> tuple[int, Message, bytes]:
+        """Return status, headers and body of the response to a GET; raises as ``http.client``."""
+        return self._send("GET", None)
+
+    def _send(self, method: str, body: bytes | None) -> tuple[int, Message, bytes]:
         try:
             connection = self._idle.pop()
         except IndexError:
             connection = self._new()
         try:
-            return self._post(connection, body)
+            return self._send_on(connection, method, body)
         except BaseException:
             connection.close()
             raise
         finally:
             self._idle.append(connection)
 
-    def _post(self, connection: HTTPConnection, body: bytes) -> tuple[int, Message, bytes]:
+    def _send_on(
+        self, connection: HTTPConnection, method: str, body: bytes | None
+    ) -> tuple[int, Message, bytes]:
         is_new = connection.sock is None
         if is_new:
             connection.connect()
             connection.sock.settimeout(self._timeout_seconds)
         try:
-            connection.request("POST", self._target, body, self._headers)
+            connection.request(method, self._target, body, self._headers)
             response = connection.getresponse()
         except ConnectionError:
             if is_new:
                 raise
             connection.close()  # the server closed the idle connection, which is not a failure
-            return self._post(connection, body)
+            return self._send_on(connection, method, body)
         return response.status, response.headers, response.read()
 
     def _new(self) -> HTTPConnection:

@@ -72,6 +72,7 @@ MAX_STOPS = 4
 """Some servers reject more stop strings; ``generate`` applies all of them to the response."""
 _MAX_QUOTED_CHARS = 400
 """Limit on server output quoted in a message."""
+_MODELS_TIMEOUT_SECONDS = 10.0  # the list of models only serves a warning
 
 _log = logging.getLogger("tokenmill.endpoint")
 
@@ -286,6 +287,29 @@ class Endpoint:
         texts = self._map(generate_one, list(itertools.product(prompts, range(num_drawn))))
         starts = range(0, len(texts), num_drawn)
         return [tuple(texts[start : start + num_drawn]) * (num_samples // num_drawn) for start in starts]
+
+    def find_applied_defaults(self, sampling: SamplingConfig) -> dict[str, Any]:
+        """Return the server's sampling defaults that change the texts of ``generate`` with these options.
+
+        ``tokenmill serve`` lists its defaults in ``/models``. For a server that does not, or that does not
+        answer, the result is empty; the requests for texts then report what is wrong.
+        """
+        url = f"{self.config.base_url.rstrip('/')}/models"
+        connections = ConnectionPool(url, _key(self.config.key_variable), _MODELS_TIMEOUT_SECONDS)
+        try:
+            [card] = json.loads(connections.get()[2])["data"]
+            defaults = dict(card["sampling_defaults"])
+        except (OSError, HTTPException, ValueError, LookupError, TypeError):
+            return {}
+        finally:
+            connections.close()
+        # Requests state temperature and top_p themselves, and top_k does not change greedy decoding.
+        neutral: dict[str, tuple[int, ...]] = {"repetition_penalty": (1,)}
+        if sampling.temperature and not sampling.top_k:
+            neutral["top_k"] = (0, -1)
+        return {
+            key: defaults[key] for key in neutral if key in defaults and defaults[key] not in neutral[key]
+        }
 
     def answer(self, name: str, body: Mapping[str, Any]) -> dict[str, Any]:
         """Send an arbitrary request and return the whole response; thread-safe.
