@@ -108,22 +108,28 @@ def test_a_plan_knows_the_grown_vocabulary(model):
     assert f"layers, width, vocabulary 2, 32, {size + 2}" in text
 
 
+def refusal(name, *overrides):
+    code, text = plan(name, *overrides)
+    assert code == 1, text
+    return text
+
+
 def test_a_plan_refuses_what_the_jobs_would(model, tmp_path):
-    assert "cannot decode" in plan("sft", *SFT, "new_tokens.tokens=[Größe]")[1]
+    assert "cannot decode" in refusal("sft", *SFT, "new_tokens.tokens=[Größe]")
     fix = "jobs.sft.config.lora.modules_to_save=[embed, head]"
-    assert fix in plan("sft", *SFT, NEW, "jobs.sft.config.lora.modules_to_save=[]")[1]
+    assert fix in refusal("sft", *SFT, NEW, "jobs.sft.config.lora.modules_to_save=[]")
     entry = "tokenmill.training.checkpointing.new_tokens.run"
     grown = run_job(entry, {"tokens": ["<calc>"]}, tmp_path / "add", **model)
     Path("larger.json").write_bytes(load_tokenizer(grown["tokenizer"]).data)
-    assert "new_tokens.tokens=" in plan("sft", *SFT, "inputs.tokenizer=larger.json")[1]
+    assert "new_tokens.tokens=" in refusal("sft", *SFT, "inputs.tokenizer=larger.json")
     earlier = [f"inputs.model={Path(grown['checkpoint'][0].url).parent}", "inputs.tokenizer=larger.json"]
-    assert fix in plan("sft", SFT[1], *earlier, "jobs.sft.config.lora.rank=2")[1]
+    assert fix in refusal("sft", SFT[1], *earlier, "jobs.sft.config.lora.rank=2")
 
 
 def test_a_plan_checks_the_tokens_against_a_gguf_file(model):
     opened = open_pieces(model["checkpoint"])
     export_model(ModelExportConfig(format="gguf"), opened, load_tokenizer(model["tokenizer"]), "one")
-    assert "cannot decode" in plan("export", "inputs.model=one/model.gguf", "new_tokens.tokens=[Größe]")[1]
+    assert "cannot decode" in refusal("export", "inputs.model=one/model.gguf", "new_tokens.tokens=[Größe]")
 
 
 @pytest.mark.slow

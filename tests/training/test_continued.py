@@ -67,8 +67,10 @@ def write_recipe(folder: Path, given, **options) -> str:
     return str(folder / "r.yaml")
 
 
-def plan(path: str) -> str:
-    result = CliRunner().invoke(app, ["plan", path, "--run-dir", f"{path}.run", "--executor", "local"])
+def plan(path: str, *options: str, code: int = 0) -> str:
+    words = ["plan", path, "--run-dir", f"{path}.run", "--executor", "local", *options]
+    result = CliRunner().invoke(app, words)
+    assert result.exit_code == code, result.output
     return " ".join(f"{result.output} {result.exception or ''}".split())
 
 
@@ -103,14 +105,14 @@ def test_a_written_default_holds_and_plan_and_job_print_it(sizes, given, tmp_pat
     ],
 )
 def test_plan_and_job_refuse_alike(options, words, given, tmp_path):
-    assert words in plan(write_recipe(tmp_path, given, **options))
+    assert words in plan(write_recipe(tmp_path, given, **options), code=1)
     with pytest.raises(ConfigError) as caught:
         one(tmp_path / "job", given, changed(model=None, **options))
     assert words in str(caught.value)
 
 
 def test_the_default_preset_counts_if_it_is_named(given, tmp_path):
-    assert "hidden_size 32 -> 256" in plan(write_recipe(tmp_path, given, preset="micro"))
+    assert "hidden_size 32 -> 256" in plan(write_recipe(tmp_path, given, preset="micro"), code=1)
 
 
 def test_layers_are_dropped_on_request(given, tmp_path):
@@ -208,12 +210,14 @@ def test_documents_end_in_the_end_of_text_token(end_of_text, end_id, tmp_path):
 
 def test_plan_refuses_a_rule_that_matches_nothing(given, tmp_path):
     rules = [{"names": "nonsense"}, {"min_dims": 1}]
-    assert "applies to no parameter" in plan(write_recipe(tmp_path, given, optimizer={"rules": rules}))
+    assert "applies to no parameter" in plan(
+        write_recipe(tmp_path, given, optimizer={"rules": rules}), code=1
+    )
 
 
 def test_plan_refuses_an_unclear_frozen_rule(given, tmp_path):
     path = write_recipe(tmp_path, given, optimizer={"rules": [{"names": "self_attn|mlp", "frozen": True}]})
-    assert "--set jobs.train.config.optimizer.rules.0.names_of=huggingface" in plan(path)
+    assert "--set jobs.train.config.optimizer.rules.0.names_of=huggingface" in plan(path, code=1)
 
 
 def test_plan_and_report_warn_of_rules_alike(inputs, tmp_path):
@@ -295,7 +299,7 @@ def write_begun(recipe, run_url, step, config):
 
 def test_a_job_with_checkpoints_is_not_refused_by_a_newer_check(given, tmp_path):
     path = write_recipe(tmp_path, given, model_changes={"num_layers": 1})
-    assert "drop_layers=true" in plan(path)
+    assert "drop_layers=true" in plan(path, code=1)
     write_begun(recipes.load_recipe(path), f"{path}.run", 1, CONFIG)
     assert "it continues as it began" in plan(path)
     assert "drop_layers=true" not in plan(path)
