@@ -75,6 +75,12 @@ def test_a_rule_without_effect_is_refused(inputs, model, names, words):
         built(inputs, *(ParameterRule(names=each) for each in names), model=model).learn(1)
 
 
+def test_freezing_the_head_of_a_tied_model_is_refused():
+    matcher = RuleMatcher([ParameterRule(names=r"^head\.weight$", frozen=True)], TIED, takes_published=True)
+    with pytest.raises(ConfigError, match="tied to the embedding"):
+        matcher.check({"embed.weight": 2}, is_strict=True)
+
+
 def test_the_sized_rule_of_the_head_does_not_fail_a_tied_model():
     matcher = RuleMatcher(
         [ParameterRule(names=r"^head\.weight$"), ParameterRule()], TIED, takes_published=True

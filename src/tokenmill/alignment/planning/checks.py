@@ -59,7 +59,7 @@ def _check_lora(config: object, request: EstimateRequest) -> tuple[str, ...]:
 
 
 def _check_rules(config: object, request: EstimateRequest) -> list[str]:
-    """Refuse an optimizer rule if it is unclear what it freezes, and return the job's warnings."""
+    """Refuse an optimizer rule that is unclear or applies to nothing, and return the job's warnings."""
     if not isinstance(config, TuningConfig) or config.optimizer.rules == VECTORS_DO_NOT_DECAY:
         return []
     sizes = config_at(request.origins.get("checkpoint"), is_tuned=True)
@@ -67,7 +67,10 @@ def _check_rules(config: object, request: EstimateRequest) -> list[str]:
     if sizes is None or model is None:
         return []
     matcher = RuleMatcher(config.optimizer.rules, sizes, takes_published=True)
-    return matcher.review(has_new_tokens=model.has_new_tokens, prefix=f"jobs.{request.job}.config")
+    warnings = matcher.review(has_new_tokens=model.has_new_tokens, prefix=f"jobs.{request.job}.config")
+    with naming_job(request):
+        matcher.check_tuning(has_adapters=config.lora is not None)
+    return warnings
 
 
 def _model_inputs(config: object, request: EstimateRequest) -> list[str]:

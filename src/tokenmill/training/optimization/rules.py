@@ -16,6 +16,7 @@ __all__ = ["RuleMatcher"]
 _SIZED_HEAD = r"^head\.weight$"
 """Names of the rule that ``scaling.rules`` chooses for the output layer, which a tied model lacks."""
 _PEFT_FACTORS = {"lora_a": "lora_A", "lora_b": "lora_B"}
+_SCORE = "score.weight"
 _TOKEN_TABLES = ("embed.weight", "embed.per_layer.embed.weight", "head.weight")
 """The parameters that have a row for each token."""
 
@@ -68,10 +69,22 @@ class RuleMatcher:
         for number, rule in enumerate(self._rules):
             if not rule.names or number in used:
                 continue
-            if is_strict and number not in usable and rule.names != _SIZED_HEAD:
+            may_be_sized = rule.names == _SIZED_HEAD and not rule.frozen
+            if is_strict and number not in usable and not may_be_sized:
                 raise self._unused_error(number, every)
             warnings.append(f"optimizer.rules[{number}] applies to no parameter that learns: {rule.names}")
         return warnings
+
+    def check_tuning(self, *, has_adapters: bool) -> None:
+        """Raise ``ConfigError`` for a rule that no fine-tuning of the model could apply.
+
+        A plan does not build the model, so it allows for a reward model's head and for every adapter.
+        """
+        possible = {_SCORE: 2}
+        layers = [name for name, num_dims in _parameter_dims(self._model).items() if num_dims == 2]
+        for name in layers if has_adapters else ():
+            possible |= {f"{name.removesuffix('.weight')}.{factor}": 2 for factor in _PEFT_FACTORS}
+        self.check(possible, is_strict=True)
 
     def review(self, *, has_new_tokens: bool, prefix: str = "jobs.JOB.config") -> list[str]:
         """Return warnings about rules that are unlikely to do what was meant.
@@ -130,9 +143,9 @@ class RuleMatcher:
         published = [name for name in left if self._fits_published(rule, name, every[name])]
         if not published:
             return [], []
-        return [name for name in own if name not in published], [
-            name for name in published if name not in own
-        ]
+        only_own = [name for name in own if name not in published]
+        only_published = [name for name in published if name not in own]
+        return only_own, only_published
 
     def _unused_error(self, number: int, every: Mapping[str, int]) -> ConfigError:
         rule = self._rules[number]

@@ -30,7 +30,7 @@ _RULES_KEY = "matches_published_names"
 CURRENT_RULES = {_RULES_KEY: True}
 """Counter of a training whose rules match published names, compose with muP and must each apply.
 
-A checkpoint without it is of an earlier release, and its training keeps the rates with which it began.
+A checkpoint without it is of an earlier release, and its training keeps the factors with which it began.
 """
 
 
@@ -169,13 +169,15 @@ class GuardedOptimizer:
         }
         learning = {name: len(shape) for name, shape in shapes.items()}
         warnings = matcher.review(has_new_tokens=has_new_tokens, prefix=prefix)
-        unused = matcher.check(learning, is_strict=self._has_current_rules)
+        warnings += matcher.check(learning, is_strict=self._has_current_rules)
         rules = {name: choose(name, num_dims) for name, num_dims in learning.items()}
         if self._mup and not mup:
-            warnings.append("this training began with optimizer.rules in place of muP's rates, and stays so")
+            warnings.append(
+                "this training began with optimizer.rules in place of muP's factors, and keeps them"
+            )
         frozen = _describe_frozen(rules, shapes)
         if self._everyone.rank == 0:
-            for warning in (*warnings, *unused):
+            for warning in warnings:
                 log.warning("%s", warning)
             if frozen:
                 log.info("%s", frozen)
