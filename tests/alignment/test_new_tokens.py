@@ -141,6 +141,25 @@ def test_an_old_token_that_now_stops_and_the_template_survive_a_merge(tmp_path):
     assert load_tokenizer(merged["tokenizer"]).special == expected
 
 
+def test_a_stop_token_that_the_model_lacks_is_named_by_a_merge(tmp_path, caplog):
+    base = write_base(tmp_path)
+    examples = run_job(
+        "prepare",
+        {"kind": "conversations", "chat_template": "plain", "heldout_share": 0},
+        tmp_path / "examples",
+        rows=write_rows(tmp_path / "rows.jsonl", [{"prompt": "say", "completion": "river"}] * 4),
+        tokenizer=base["tokenizer"],
+    )
+    adapter = run_job("sft", SHORT, tmp_path / "sft", **base | examples)["adapter"]
+    (tmp_path / "export").mkdir()
+    for piece in (*adapter, *run_job(ADD, NEW, tmp_path / "add", **base)["tokenizer"]):
+        shutil.copy(piece.url, tmp_path / "export" / plain_name(piece.name))
+    merged = run_job(MERGE, {}, tmp_path / "merge", adapter=files(tmp_path / "export"), **base)
+    assert "lacks the adapter's stop tokens '<|im_end|>'" in caplog.text
+    ours, before = (load_tokenizer(each["tokenizer"]).special.stop_ids for each in (merged, base))
+    assert ours == before
+
+
 def test_an_adapter_keeps_its_tokens_and_refuses_another_model(tmp_path):
     base = write_base(tmp_path)
     grown = run_job(ADD, NEW, tmp_path / "add", **base)

@@ -23,7 +23,12 @@ from torch import Tensor
 from tokenmill import checkpoint, storage
 from tokenmill.alignment.configs import LoraConfig
 from tokenmill.alignment.lora import MAMBA_LAYERS, adaptable_layers
-from tokenmill.alignment.new_tokens import TOKENS_NAME, with_chat_format_of_adapter, with_tokens_of_adapter
+from tokenmill.alignment.new_tokens import (
+    TOKENS_NAME,
+    find_lost_stops,
+    with_chat_format_of_adapter,
+    with_tokens_of_adapter,
+)
 from tokenmill.alignment.prepare import write_tokenizer
 from tokenmill.alignment.weights import adopt_checkpoint, write_weights
 from tokenmill.checkpoint import Box, Checkpoint
@@ -46,7 +51,7 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import alone
 from tokenmill.tokens.files import load_tokenizer
-from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
+from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX, show_tokens
 from tokenmill.tokens.special import TOKENIZER_NAME, parse_companion
 from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
@@ -353,7 +358,15 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
         source, tokenizer = with_tokens_of_adapter(source, tokenizer, urls[TOKENS_NAME], grown_folder)
     if TOKENIZER_NAME in urls:
         pieces = [piece for piece in task.inputs("adapter") if piece.url in urls.values()]
-        tokenizer = with_chat_format_of_adapter(tokenizer, load_tokenizer(pieces, where="input adapter"))
+        own = load_tokenizer(pieces, where="input adapter")
+        if lost := find_lost_stops(tokenizer, own):
+            warning = (
+                f"the model's tokenizer lacks the adapter's stop tokens {show_tokens(lost)} under their ids, "
+                "so the merged model may not stop; give the model that the adapter was trained on"
+            )
+            task.log.warning("%s", warning)
+            task.report.note(f"Warnings of {task.job.name}", warning, kind="warning")
+        tokenizer = with_chat_format_of_adapter(tokenizer, own)
     sizes = TransformerConfig(**source.state.model)
     factors = read_adapter(task.inputs("adapter"), sizes)
     rounded = {f"{name}.weight" for name in _layer_names(sizes) if config.nf4}

@@ -72,12 +72,18 @@ def with_tokens_of_adapter(
     return source, add_tokens(grown, NewTokens(stop_tokens=tuple(stops))).tokenizer if stops else grown
 
 
+def find_lost_stops(tokenizer: Tokenizer, own: Tokenizer) -> list[str]:
+    """Return the stop tokens of an adapter's ``own`` tokenizer that the model's lacks under the same id."""
+    backend = tokenizer.backend()
+    return [own.token(each) for each in own.special.stop_ids if backend.id_to_token(each) != own.token(each)]
+
+
 def with_chat_format_of_adapter(tokenizer: Tokenizer, own: Tokenizer) -> Tokenizer:
     """Return a tokenizer with the chat template and the stop tokens of an adapter's ``own`` tokenizer."""
     files = tokenizer.companions()
-    backend = tokenizer.backend()
-    # Trainers of others add a padding token, so the two need to agree only on the ids that are taken over.
-    stops = [each for each in own.special.stop_ids if backend.id_to_token(each) == own.token(each)]
+    # Other training frameworks often add a padding token, so only the ids of the stop tokens must agree.
+    lost = find_lost_stops(tokenizer, own)
+    stops = [each for each in own.special.stop_ids if own.token(each) not in lost]
     generation = json.loads(files[GENERATION_NAME]) | {"eos_token_id": [*tokenizer.special.stop_ids, *stops]}
     files[GENERATION_NAME] = storage.dump_json(generation)
     if own.special.chat_template not in ("", tokenizer.special.chat_template):
