@@ -7,7 +7,7 @@
 
 DPO and reward models: ``preferences``; PPO and GRPO: ``reinforcement``. Every method trains one kind of
 model (``model``, ``microbatches``, ``lora``) in one loop (``loop``), on the ranks of ``training``.
-``result`` hands over the master weights. ``new_tokens`` has what adapters need of a grown vocabulary.
+``result`` collects the master weights. ``new_tokens`` supports adapters of a model with added tokens.
 ``planning`` predicts a job's memory and chooses the options that fit it into its GPUs.
 
 >>> import torch

@@ -1,4 +1,4 @@
-"""The weights that a fine-tuning hands over, at the precision at which it learned them.
+"""The weights that a fine-tuning writes, at the precision at which it learned them.
 
 A model in bfloat16 is a rounded copy of the optimizer's master weights, and the updates of DPO and
 reinforcement learning are often too small to show in it. So the result is put together from

@@ -190,7 +190,7 @@ def _suggest_result(name: str, run: str, results: Sequence[str], spell: FormatOp
 
 
 def _fitting_ports(name: str) -> tuple[str, ...]:
-    """Return the ports that an input of this name can read, the likeliest first."""
+    """Return the ports that an input of this name can read, in order of preference."""
     if name in MODEL_INPUTS and name != "reward_model":
         return ("checkpoint", "model")
     return (name, "tokenizer") if name.endswith("_tokenizer") else (name,)

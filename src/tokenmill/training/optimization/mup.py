@@ -54,6 +54,6 @@ def optimizer_for(config: OptimizerConfig, model: TransformerConfig) -> Optimize
 
 
 def factors_to_compose(config: OptimizerConfig, model: TransformerConfig) -> tuple[ParameterRule, ...]:
-    """Return the rules whose rates and eps multiply a config's; none if those are muP's own or defaults."""
+    """Return the rules whose factors multiply a config's; none if those are muP's own or the defaults."""
     own = optimizer_for(replace(config, rules=VECTORS_DO_NOT_DECAY), model).rules
     return own if model.mup_base_hidden_size and config.rules not in (own, VECTORS_DO_NOT_DECAY) else ()
