@@ -16,6 +16,7 @@ __all__ = ["RuleMatcher"]
 _SIZED_HEAD = r"^head\.weight$"
 """Names of the rule that ``scaling.rules`` chooses for the output layer, which a tied model lacks."""
 _PEFT_FACTORS = {"lora_a": "lora_A", "lora_b": "lora_B"}
+_HEAD_NAMES = ("head.weight", "lm_head.weight")
 _SCORE = "score.weight"
 _TOKEN_TABLES = ("embed.weight", "embed.per_layer.embed.weight", "head.weight")
 """The parameters that have a row for each token."""
@@ -152,7 +153,7 @@ class RuleMatcher:
         fix = "correct its names or min_dims, or remove it"
         if any(self._fits(rule, name, num_dims) for name, num_dims in every.items()):
             fix = "move it up: earlier rules take all the parameters that it matches"
-        elif self._model.tied_embeddings and re.search(rule.names, "lm_head.weight head.weight"):
+        elif self._model.tied_embeddings and any(re.search(rule.names, name) for name in _HEAD_NAMES):
             fix = "the output layer is tied to the embedding: name that, as in {names: embed}"
         published = [names[0] for names in self._published.values()]
         kinds = dict.fromkeys(re.sub(r"\.\d+\.", ".N.", name) for name in (*every, *published))
