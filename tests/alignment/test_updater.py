@@ -77,3 +77,4 @@ def test_the_plan_refuses_the_rules_that_the_job_would(names, lora, refusal, sma
     result = CliRunner().invoke(app, [*words, *(f"--set={each}" for each in settings)])
     assert result.exit_code == (1 if refusal else 0), result.output
     assert refusal in result.output
+    assert not refusal or "job sft: " in result.output or "jobs.sft." in result.output

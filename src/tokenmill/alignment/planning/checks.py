@@ -68,7 +68,7 @@ def _check_rules(config: object, request: EstimateRequest) -> list[str]:
         return []
     matcher = RuleMatcher(config.optimizer.rules, sizes, takes_published=True)
     warnings = matcher.review(has_new_tokens=model.has_new_tokens, prefix=f"jobs.{request.job}.config")
-    with naming_job(request):
+    with naming_job(request.job):
         matcher.check_tuning(has_adapters=config.lora is not None)
     return warnings
 
