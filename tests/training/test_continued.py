@@ -187,6 +187,25 @@ def test_the_recipe_keeps_written_defaults(given, tmp_path):
     assert (config["num_steps"], config["batch_size"], config["mixture"]) == (1, 16, {"tokens": 1.0})
 
 
+def test_the_warm_up_can_be_a_share(given, tmp_path):
+    config = trained_by_recipe(tmp_path / "job", given, "warmup_share=0.5")
+    assert (config["num_steps"], config["schedule"]["warmup_steps"]) == (4, 2)
+
+
+def test_the_check_assumes_a_text_that_is_long_enough_for_the_warm_up(monkeypatch):
+    trainer = {"seq_len": 4096, "batch_size": 1024, "schedule": {"warmup_steps": 150}}
+    config = build(continued.ContinuedConfig, {"trainer": trainer}, "train")
+
+    def choose(config, request, text_tokens):
+        return continued._choose_training(
+            config, hidden_size=64, text_tokens=text_tokens, has_general=False, num_ranks=1
+        )
+
+    monkeypatch.setattr(continued, "_plan_training", choose)
+    monkeypatch.setattr(continued, "check_training", lambda trainer, request, key: trainer)
+    assert continued._check(config, None).schedule.warmup_steps == 150
+
+
 def test_replay_needs_general_text(given, tmp_path):
     with pytest.raises(InputError, match=r"inputs\.general"):
         trained_by_recipe(tmp_path / "job", given, "replay_share=0.1")

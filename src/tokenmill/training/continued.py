@@ -40,7 +40,7 @@ from tokenmill.training.planning.text_size import estimate_tokens
 from tokenmill.training.schedules.batch import parse_tokens
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
-from tokenmill.values import check_range
+from tokenmill.values import added, check_range
 
 __all__ = ["ContinuedConfig", "run"]
 
@@ -49,7 +49,6 @@ _GENERAL_HELDOUT = "general_heldout"
 _KEY = "config.trainer"
 _REPLAY_SHARE = 0.25  # what Ibrahim et al. (arXiv:2403.08763) replay for a strong shift, to another language
 _RATE_TIMES_WIDTH = 0.06  # a rule of thumb: 1e-4 at a hidden size of 576, 1.5e-5 at 4096
-_WARMUP_SHARE = 0.05
 _MIN_STEPS = 200  # the batch grows only while so many steps are left
 _MAX_BATCH_TOKENS = 1 << 20
 _ASSUMED_TOKENS = 100_000_000
@@ -65,9 +64,12 @@ class ContinuedConfig:
     """Share of the samples that are general text; auto: a quarter if there is such text."""
     trainer: TrainerConfig = field(default_factory=TrainerConfig)
     """Training options. Steps, batch size, learning rate and warm-up are chosen unless they are set here."""
+    warmup_share: float = added(0.05)
+    """Share of the steps in which the learning rate rises, unless the trainer's schedule has a number."""
 
     def __post_init__(self) -> None:
         check_range(self, "replay_share", at_least=0, below=1)
+        check_range(self, "warmup_share", at_least=0, at_most=0.5)
         if not re.fullmatch(r"\d+(\.\d+)?[KMBT]?", str(self.budget_tokens)):
             raise ConfigError(
                 "invalid number of tokens",
@@ -129,7 +131,7 @@ def _choose_training(
     num_steps = with_chosen(trainer, chosen, num_ranks).num_steps
     chosen["schedule"] = {
         "peak_learning_rate": float(f"{_RATE_TIMES_WIDTH / hidden_size:.2g}"),
-        "warmup_steps": math.ceil(_WARMUP_SHARE * num_steps),
+        "warmup_steps": math.ceil(config.warmup_share * num_steps),
     }
     return replace(
         with_chosen(trainer, chosen, num_ranks),
@@ -154,8 +156,11 @@ def _plan_training(config: ContinuedConfig, request: EstimateRequest, text_token
 
 
 def _check(config: ContinuedConfig, request: EstimateRequest) -> Findings:
-    # Every launch runs the checks, so they do not measure the text.
-    return check_training(_plan_training(config, request, _ASSUMED_TOKENS), request, key=_KEY)
+    # Every launch runs the checks, so they do not measure the text. It is taken to be long enough for
+    # the warm-up, which the estimate checks against the real text.
+    trainer = config.trainer
+    text_tokens = max(_ASSUMED_TOKENS, trainer.batches.consumed_tokens(trainer.num_steps))
+    return check_training(_plan_training(config, request, text_tokens), request, key=_KEY)
 
 
 def _estimate(config: ContinuedConfig, request: EstimateRequest) -> JobEstimate:
