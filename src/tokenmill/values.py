@@ -141,6 +141,8 @@ def _build_value(hint: Any, value: Any, place: Place, check: Check) -> Any:
         return check(hint, value, place)
     origin = typing.get_origin(hint)
     arguments = typing.get_args(hint)
+    if _by_name([hint]):
+        return _build_union([hint], value, place, check)
     if origin is typing.Annotated:
         return _build_value(arguments[0], value, place, check)
     if origin in (typing.Union, types.UnionType):
@@ -167,7 +169,13 @@ def _typed_items(
 
 @functools.lru_cache(maxsize=1024)
 def _holds_dataclass(hint: Any) -> bool:
-    return any(dataclasses.is_dataclass(part) or _holds_dataclass(part) for part in typing.get_args(hint))
+    parts = typing.get_args(hint)  # a ``ByName`` among them is a dataclass too
+    return any(dataclasses.is_dataclass(part) or _holds_dataclass(part) for part in parts)
+
+
+def _by_name(members: Sequence[Any]) -> ByName | None:
+    marks = [mark for member in members for mark in getattr(member, "__metadata__", ())]
+    return next((mark for mark in marks if isinstance(mark, ByName)), None)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -211,13 +219,15 @@ def _build_union(members: Sequence[Any], value: Any, place: Place, check: Check)
     if value is None and type(None) in members:
         return None
     classes = [member for member in members if dataclasses.is_dataclass(member) and isinstance(member, type)]
-    if classes and isinstance(value, Mapping):
-        marks = [mark for member in members for mark in getattr(member, "__metadata__", ())]
-        by_name = next((mark for mark in marks if isinstance(mark, ByName)), None)
+    by_name = _by_name(members)
+    if (classes or by_name) and isinstance(value, Mapping):
         return _build_dataclass(_member(classes, by_name, value, place), value, place, check)
-    rest = [member for member in members if member not in classes and member is not type(None)]
+    rest = [member for member in members if member not in (*classes, type(None)) and not _by_name([member])]
+    if by_name and isinstance(value, str) and "." in value:
+        raise wrong_value(value, "a mapping", place, f"write {{kind: {value}}}")
     if not rest:
-        raise wrong_value(value, f"a mapping of {' or '.join(item.__name__ for item in classes)}", place)
+        names = " or ".join(item.__name__ for item in classes) or "kind and options"
+        raise wrong_value(value, f"a mapping of {names}", place)
     return _build_value(typing.Union[tuple(rest)], value, place, check)  # noqa: UP007 - a union made at run time
 
 
@@ -225,13 +235,13 @@ def _member(
     classes: Sequence[type[Any]], by_name: ByName | None, value: Mapping[str, Any], place: Place
 ) -> type[Any]:
     """Find the class of a union that the value's ``kind`` names."""
-    if len(classes) == 1:
+    if len(classes) == 1 and not by_name:
         return classes[0]
     by_kind = {
         kind: cls for cls in classes for kind in typing.get_args(typing.get_type_hints(cls).get("kind"))
     }
     if "kind" not in value:
-        names = ", ".join(sorted(by_kind))
+        names = ", ".join(sorted(by_kind)) or "the dotted name of a class"
         raise ConfigError("the key 'kind' is missing", where=str(place), expected=names)
     kind = str(value["kind"])
     if kind not in by_kind and by_name:

@@ -19,7 +19,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill.data.filters.custom_code import import_custom
+from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError
 from tokenmill.values import check_range
 

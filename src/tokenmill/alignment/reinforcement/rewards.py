@@ -26,7 +26,7 @@ from tokenmill.alignment.reinforcement.episodes import Episode, episodes_of, row
 from tokenmill.alignment.reinforcement.judge import RUBRIC, ratings
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.weights import Role
-from tokenmill.data.filters.custom_code import import_custom
+from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError, InputError, TrainingError
 from tokenmill.evaluation.grading.answers import TIMEOUT, check_judge, judge
 from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig

@@ -16,14 +16,13 @@ rerun a finished job.
 
 import dataclasses
 import functools
-import types
-import typing
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Annotated, Any, Literal, Protocol, cast
+from collections.abc import Iterable, Iterator
+from typing import Annotated, Any, Protocol, cast
 
+from tokenmill.custom import add_kind, check_fields, import_custom
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block, Filter
-from tokenmill.data.filters.custom_code import call_judge, check_takes_one, import_custom, locate
+from tokenmill.data.filters.custom_code import call_judge, check_takes_one, locate
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.values import ByName, Place, nearest
 
@@ -34,8 +33,6 @@ _EXPECTED = {
     "judge": "judge(self, document) -> bool | str | None",
     "process": "process(self, documents) -> Iterator[Document]",
 }
-_PLAIN = (str, int, float, bool, type(None), Any, list, dict)
-_CONTAINERS = (list, tuple, dict, Sequence, Mapping, typing.Union, types.UnionType)
 
 
 class Judge(Protocol):
@@ -76,52 +73,12 @@ def _check_class(cls: type[Any], name: str, where: str) -> None:
             got=", ".join(key for key, item in vars(cls).items() if callable(item) and key[0] != "_"),
         )
     check_takes_one(functools.partial(getattr(cls, methods[0]), None), where, _EXPECTED[methods[0]])
-    _check_fields(cls, name, where)
-
-
-def _check_fields(cls: type[Any], name: str, where: str) -> None:
-    """Reject fields that YAML cannot express, and the name ``kind``, which the recipe needs."""
-    hints = typing.get_type_hints(cls, include_extras=True)
-    for item in dataclasses.fields(cls):
-        if item.init and item.name == "kind":
-            raise ConfigError("a field cannot be called kind", where=f"{where}: {name}", fix="rename it")
-        if item.init and not _is_plain(hints[item.name]):
-            raise ConfigError(
-                f"the field {item.name!r} has a type that YAML cannot express",
-                where=f"{where}: {name}",
-                expected="str, int, float, bool, Literal, and lists, tuples, mappings and unions of these",
-                got=str(hints[item.name]),
-                fix="tuple[str, ...] instead of a set; field(init=False) if recipes do not set it",
-            )
-
-
-def _is_plain(kind: Any) -> bool:
-    origin = typing.get_origin(kind)
-    if origin is Annotated:
-        return _is_plain(typing.get_args(kind)[0])
-    if origin in _CONTAINERS:
-        return all(part is ... or _is_plain(part) for part in typing.get_args(kind))
-    return origin is Literal or kind in _PLAIN or dataclasses.is_dataclass(kind)
-
-
-@functools.cache
-def _with_kind(cls: Any, name: str) -> type[Any]:
-    """The same dataclass with a field ``kind``, by which workers find it again."""
-    kind = ("kind", Literal[name], dataclasses.field(default=name, kw_only=True))
-    subclass = dataclasses.make_dataclass(
-        cls.__name__, [kind], bases=(cls,), frozen=cls.__dataclass_params__.frozen
-    )
-    subclass.__module__, subclass.__qualname__, subclass.__doc__ = (
-        cls.__module__,
-        cls.__qualname__,
-        cls.__doc__,
-    )
-    return subclass
+    check_fields(cls, name, where)
 
 
 def _find(name: str, known: Iterable[str], place: Place) -> type[Any]:
     if "." in name:
-        return _with_kind(cast("Any", find_class(name, str(place))), name)
+        return add_kind(cast("Any", find_class(name, str(place))), name)
     kinds = sorted(known)
     raise ConfigError(
         f"unknown kind {name!r}",
@@ -147,7 +104,7 @@ def with_kind(config: Any) -> Any:
     name = f"{cls.__module__}.{cls.__qualname__}"
     _check_class(cls, name, "blocks")
     settings = {item.name: getattr(config, item.name) for item in dataclasses.fields(config) if item.init}
-    return _with_kind(cls, name)(**settings)
+    return add_kind(cls, name)(**settings)
 
 
 def block_of(custom: Any) -> Block:

@@ -1,103 +1,15 @@
-"""Imports custom functions and classes by their dotted names, calls them, and explains their errors."""
+"""Calls the custom functions and classes that judge documents, and explains their errors."""
 
-import importlib
 import inspect
-import shlex
 import traceback
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.regex import check_reason
-from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.executors.worker import allocated_tasks
-from tokenmill.values import near_module, nearest
 
-__all__ = ["import_custom"]
-
-_PATH = "PYTHONPATH"
-
-
-def import_custom(name: str, what: str, where: str) -> Any:
-    """Import a custom function or class by dotted name.
-
-    Args:
-        name: ``module.attribute``, or with more dots.
-        what: ``function`` or ``class``.
-        where: location in the recipe, for messages.
-
-    Raises:
-        ConfigError: the module is not found, fails to import, or lacks the name.
-    """
-    module_name, _, attribute = name.rpartition(".")
-    if not module_name:
-        raise ConfigError(
-            "not a dotted name",
-            where=where,
-            expected=f"MODULE.{what.upper()}, such as mine.rules.{name or what}",
-            got=repr(name),
-        )
-    try:
-        module = importlib.import_module(module_name)
-    except ModuleNotFoundError as error:
-        if error.name and f"{module_name}.".startswith(f"{error.name}."):
-            raise _no_module(module_name, error.name, where) from error
-        raise ConfigError(
-            f"{module_name} imports {error.name!r}, which is not installed",
-            where=where,
-            fix=f"pip install {str(error.name).partition('.')[0]}",
-        ) from error
-    except Exception as error:
-        raise ConfigError(
-            f"{module_name} cannot be imported", where=where, got=f"{type(error).__name__}: {error}"
-        ) from error
-    value = getattr(module, attribute, None)
-    if inspect.isclass(value) if what == "class" else callable(value) and not inspect.isclass(value):
-        return value
-    is_wanted = inspect.isclass if what == "class" else inspect.isfunction
-    known = [key for key, item in vars(module).items() if is_wanted(item) and item.__module__ == module_name]
-    fix = nearest(attribute, known)
-    if inspect.isfunction(value):
-        fix = f"{{kind: lambda, function: {name}}}"
-    elif inspect.isclass(value):
-        fix = f"{{kind: {name}}}"
-    raise ConfigError(
-        f"no {what} {attribute!r} in {module_name}",
-        where=where,
-        expected=", ".join(known) or f"a {what} in {module.__file__}",
-        got=f"a {type(value).__name__.replace('type', 'class')}" if value is not None else "",
-        fix=fix,
-    )
-
-
-def _no_module(module: str, missing: str, where: str) -> ConfigError:
-    """Error for a module that is not installed and in no folder of PYTHONPATH."""
-    searched = variable(_PATH)
-    parts = module.split(".")
-    here = Path.cwd()
-    roots = [
-        folder
-        for folder in (here, *here.parents)
-        if folder.joinpath(*parts).with_suffix(".py").is_file() or folder.joinpath(*parts).is_dir()
-    ]
-    rest = f":${_PATH}" if searched else ""
-    if "." in missing and (near := near_module(missing)):  # its package was found
-        fix = near
-    elif allocated_tasks():
-        fix = f"environment: [{_PATH}] in the site's file, which passes the variable on to jobs"
-    elif roots:
-        fix = f"export {_PATH}={shlex.quote(str(roots[0]))}{rest}"
-    else:
-        fix = f"export {_PATH}=FOLDER{rest}, where FOLDER holds {'/'.join(parts)}.py"
-    return ConfigError(
-        f"no module {missing!r}",
-        where=where,
-        expected=f"{'/'.join(parts)}.py below a folder of {_PATH}, or an installed package",
-        got=f"{_PATH}={searched}" if searched else f"{_PATH} is not set",
-        fix=fix,
-    )
+__all__: list[str] = []
 
 
 def check_takes_one(function: Callable[..., Any], where: str, expected: str) -> None:

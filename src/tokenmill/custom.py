@@ -1,0 +1,239 @@
+"""Users' classes, which a recipe names by their dotted names: import, checks, and errors with file and line.
+
+    {kind: mine.losses.Entropy, weight: 0.1} ──import──▶ a dataclass ──values.build──▶ Entropy(weight=0.1)
+
+The fields of the dataclass are its options, and are checked like those of any config.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import importlib
+import inspect
+import shlex
+import traceback
+import types
+import typing
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from tokenmill.environment import variable
+from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.values import Place, near_module, nearest
+
+__all__ = ["Interface", "add_kind", "blaming", "check_fields", "import_custom", "name_of", "source_of"]
+
+_PATH = "PYTHONPATH"
+_PLAIN = (str, int, float, bool, type(None), Any, list, dict)
+_CONTAINERS = (list, tuple, dict, Sequence, Mapping, typing.Union, types.UnionType)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Interface:
+    """A kind of frozen dataclass with one method, which users write. ``ByName`` takes its ``find``."""
+
+    what: str
+    """Its name in messages, such as ``loss``."""
+    method: str
+    parameters: tuple[str, ...]
+    """Those of the method, without ``self``."""
+
+    def find(self, name: str, _known: Iterable[str], place: Place) -> type[Any]:
+        """Import a class and give it the field ``kind``; raises ConfigError if it is missing or unfit."""
+        cls = import_custom(name, "class", str(place), is_block=False)
+        where = f"{place}, {source_of(cls)}"
+        if "__dataclass_fields__" not in vars(cls) or not cls.__dataclass_params__.frozen:
+            raise ConfigError(
+                f"the {self.what} {name} is not a frozen dataclass",
+                where=where,
+                fix=f"write @dataclass(frozen=True, kw_only=True) above class {cls.__name__}",
+            )
+        expected = f"def {self.method}({', '.join(('self', *self.parameters))})"
+        if not callable(method := getattr(cls, self.method, None)):
+            raise ConfigError(f"{name} has no method {self.method}", where=where, expected=expected)
+        try:
+            inspect.signature(method).bind(None, *self.parameters)
+        except TypeError as error:
+            raise ConfigError(
+                f"{name}.{self.method} takes other arguments",
+                where=f"{place}, {source_of(method)}",
+                expected=expected,
+                got=f"def {self.method}{inspect.signature(method)}",
+            ) from error
+        check_fields(cls, name, where)
+        return add_kind(cls, name)
+
+
+def name_of(custom: object) -> str:
+    """Return the dotted name of a custom class, or of the class of a custom object."""
+    cls = custom if isinstance(custom, type) else type(custom)
+    return f"{cls.__module__}.{cls.__qualname__}"
+
+
+def source_of(code: Any) -> str:
+    """Return the file and the line at which a class or a function is defined, or else its name."""
+    try:
+        code = inspect.unwrap(code)
+        return f"{inspect.getsourcefile(code)} line {inspect.getsourcelines(code)[1]}"
+    except (OSError, TypeError):
+        return name_of(code)
+
+
+@contextlib.contextmanager
+def blaming(custom: object, during: str, kind: type[TokenmillError] = TokenmillError) -> Iterator[None]:
+    """Turn an exception of a custom class or object into an error that names its file and line.
+
+    Args:
+        custom: the class or object whose code runs.
+        during: the occasion, such as ``step 7 on rank 1``.
+        kind: the class of the error.
+    """
+    try:
+        yield
+    except (TokenmillError, MemoryError):
+        raise
+    except Exception as error:
+        if type(error).__name__ == "OutOfMemoryError":  # torch's; the driver recognises it by its name
+            raise
+        line = _line_of(error, (custom if isinstance(custom, type) else type(custom)).__module__)
+        raise kind(
+            f"{name_of(custom)} raised {type(error).__name__}",
+            where=", ".join(filter(None, [line, during])),
+            got=str(error) or repr(error),
+        ) from error
+
+
+def _line_of(error: Exception, module: str) -> str:
+    """Return the innermost line of a traceback in the top-level package of a module; empty if it has none."""
+    package = module.partition(".")[0]
+    lines = [
+        f"{frame.f_code.co_filename} line {number}"
+        for frame, number in traceback.walk_tb(error.__traceback__)
+        if str(frame.f_globals.get("__name__")).partition(".")[0] == package
+    ]
+    return lines[-1] if lines else ""
+
+
+def import_custom(name: str, what: str, where: str, *, is_block: bool = True) -> Any:
+    """Import a custom function or class by dotted name.
+
+    Args:
+        name: ``module.attribute``, or with more dots.
+        what: ``function`` or ``class``.
+        where: location in the recipe, for messages.
+        is_block: it is to filter documents, which a function can do as well as a class.
+
+    Raises:
+        ConfigError: the module is not found, fails to import, or lacks the name.
+    """
+    module_name, _, attribute = name.rpartition(".")
+    if not module_name:
+        raise ConfigError(
+            "not a dotted name",
+            where=where,
+            expected=f"MODULE.{what.upper()}, such as mine.rules.{name or what}",
+            got=repr(name),
+        )
+    try:
+        module = importlib.import_module(module_name)
+    except ModuleNotFoundError as error:
+        if error.name and f"{module_name}.".startswith(f"{error.name}."):
+            raise _no_module(module_name, error.name, where) from error
+        raise ConfigError(
+            f"{module_name} imports {error.name!r}, which is not installed",
+            where=where,
+            fix=f"pip install {str(error.name).partition('.')[0]}",
+        ) from error
+    except Exception as error:
+        raise ConfigError(
+            f"{module_name} cannot be imported",
+            where=", ".join(filter(None, [where, _line_of(error, module_name)])),
+            got=f"{type(error).__name__}: {error}",
+        ) from error
+    value = getattr(module, attribute, None)
+    if inspect.isclass(value) if what == "class" else callable(value) and not inspect.isclass(value):
+        return value
+    is_wanted = inspect.isclass if what == "class" else inspect.isfunction
+    known = [key for key, item in vars(module).items() if is_wanted(item) and item.__module__ == module_name]
+    fix = nearest(attribute, known)
+    if inspect.isfunction(value):
+        fix = f"{{kind: lambda, function: {name}}}" if is_block else "write it as a class"
+    elif inspect.isclass(value):
+        fix = f"{{kind: {name}}}"
+    raise ConfigError(
+        f"no {what} {attribute!r} in {module_name}",
+        where=where,
+        expected=", ".join(known) or f"a {what} in {module.__file__}",
+        got=f"a {type(value).__name__.replace('type', 'class')}" if value is not None else "",
+        fix=fix,
+    )
+
+
+def _no_module(module: str, missing: str, where: str) -> ConfigError:
+    """Error for a module that is not installed and in no folder of PYTHONPATH."""
+    searched = variable(_PATH)
+    parts = module.split(".")
+    here = Path.cwd()
+    roots = [
+        folder
+        for folder in (here, *here.parents)
+        if folder.joinpath(*parts).with_suffix(".py").is_file() or folder.joinpath(*parts).is_dir()
+    ]
+    rest = f":${_PATH}" if searched else ""
+    if "." in missing and (near := near_module(missing)):  # its package was found
+        fix = near
+    elif variable("SLURM_JOB_ID"):
+        fix = f"environment: [{_PATH}] in the site's file, which passes the variable on to jobs"
+    elif roots:
+        fix = f"export {_PATH}={shlex.quote(str(roots[0]))}{rest}"
+    else:
+        fix = f"export {_PATH}=FOLDER{rest}, where FOLDER holds {'/'.join(parts)}.py"
+    return ConfigError(
+        f"no module {missing!r}",
+        where=where,
+        expected=f"{'/'.join(parts)}.py below a folder of {_PATH}, or an installed package",
+        got=f"{_PATH}={searched}" if searched else f"{_PATH} is not set",
+        fix=fix,
+    )
+
+
+def check_fields(cls: type[Any], name: str, where: str) -> None:
+    """Reject fields that YAML cannot express, and the name ``kind``, which the recipe needs."""
+    hints = typing.get_type_hints(cls, include_extras=True)
+    for item in dataclasses.fields(cls):
+        if item.init and item.name == "kind":
+            raise ConfigError("a field cannot be called kind", where=f"{where}: {name}", fix="rename it")
+        if item.init and not _is_plain(hints[item.name]):
+            raise ConfigError(
+                f"the field {item.name!r} has a type that YAML cannot express",
+                where=f"{where}: {name}",
+                expected="str, int, float, bool, Literal, and lists, tuples, mappings and unions of these",
+                got=str(hints[item.name]),
+                fix="tuple[str, ...] instead of a set; field(init=False) if recipes do not set it",
+            )
+
+
+def _is_plain(kind: Any) -> bool:
+    origin = typing.get_origin(kind)
+    if origin is Annotated:
+        return _is_plain(typing.get_args(kind)[0])
+    if origin in _CONTAINERS:
+        return all(part is ... or _is_plain(part) for part in typing.get_args(kind))
+    return origin is Literal or kind in _PLAIN or dataclasses.is_dataclass(kind)
+
+
+@functools.cache
+def add_kind(cls: Any, name: str) -> type[Any]:
+    """The same dataclass with a field ``kind``, by which workers find it again."""
+    kind = ("kind", Literal[name], dataclasses.field(default=name, kw_only=True))
+    subclass = dataclasses.make_dataclass(
+        cls.__name__, [kind], bases=(cls,), frozen=cls.__dataclass_params__.frozen
+    )
+    subclass.__module__, subclass.__qualname__, subclass.__doc__ = (
+        cls.__module__,
+        cls.__qualname__,
+        cls.__doc__,
+    )
+    return subclass
