@@ -141,12 +141,10 @@ def _build_value(hint: Any, value: Any, place: Place, check: Check) -> Any:
         return check(hint, value, place)
     origin = typing.get_origin(hint)
     arguments = typing.get_args(hint)
-    if _by_name([hint]):
-        return _build_union([hint], value, place, check)
-    if origin is typing.Annotated:
+    if origin is typing.Annotated and not _by_name([hint]):
         return _build_value(arguments[0], value, place, check)
-    if origin in (typing.Union, types.UnionType):
-        return _build_union(arguments, value, place, check)
+    if origin in (typing.Union, types.UnionType, typing.Annotated):
+        return _build_union([hint] if origin is typing.Annotated else arguments, value, place, check)
     if issubclass(origin, Mapping):
         if not isinstance(value, Mapping):
             raise wrong_value(value, "a mapping", place)

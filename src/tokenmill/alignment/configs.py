@@ -11,7 +11,7 @@ from tokenmill.executors.ports import Ports
 from tokenmill.training.monitoring.trackers import TrackerKind
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
-from tokenmill.training.schedules.lr import Shape
+from tokenmill.training.schedules.lr import CustomShape, LearningRateSchedule, Shape
 from tokenmill.values import added, changed, check_range
 
 __all__ = ["INPUTS", "LoraConfig", "ModelOptions", "OfflineConfig", "SamplingOptions", "TuningConfig"]
@@ -119,12 +119,12 @@ class TuningConfig(ModelOptions):
     """Steps, in place of epochs; 0: epochs count."""
     learning_rate: float = 2e-5
     """Rate after the warm-up; adapters need about ten times as much as whole models."""
-    schedule: Shape = "linear"
-    """Decay to a tenth of the rate: linear, cosine or wsd; or constant."""
+    schedule: Shape | CustomShape = "linear"
+    """Decay to a tenth of the rate: linear, cosine or wsd; constant; or a class, as in a pretraining."""
     warmup_share: float = 0.03
     """Share of the steps in which the rate rises."""
     optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
-    """AdamW."""
+    """AdamW, Muon or a ``torch.optim`` class."""
     lora: LoraConfig | None = None
     """Train adapters; null: all weights."""
     heldout_examples: int = 256
@@ -155,6 +155,9 @@ class TuningConfig(ModelOptions):
                 expected="adapters beside them",
                 fix="--set jobs.JOB.config.lora.rank=16",
             )
+        if not isinstance(self.schedule, str):  # making a schedule tries its shape
+            warmup = max(1, round(self.warmup_share * 1000))
+            LearningRateSchedule(shape=self.schedule, peak=1.0, warmup_tokens=warmup, total_tokens=1000)
         if self.optimizer.z_loss:
             raise ConfigError("a z-loss is for pretraining alone", where="optimizer.z_loss", expected="0")
 

@@ -3,6 +3,7 @@
 import ast
 import dataclasses
 import inspect
+import re
 import textwrap
 import typing
 from collections.abc import Callable
@@ -13,10 +14,12 @@ import typer
 from tokenmill import moved
 from tokenmill.cli.command import Output, command
 from tokenmill.config import load_entry, unknown
+from tokenmill.custom import import_custom
 from tokenmill.data.filters.custom import find_class
 from tokenmill.data.pipeline import BLOCKS, BlockConfig
 from tokenmill.executors.ports import ports_of
 from tokenmill.operations.tables import print_table
+from tokenmill.training.optimization.class_options import SCHEDULED, is_optimizer, options_of
 from tokenmill.values import added, changed
 
 __all__: list[str] = []
@@ -30,14 +33,14 @@ def fields(
         str,
         typer.Argument(
             metavar="[NAME]",
-            help="A kind of block, such as regex; a class of your own, such as mine.rules.Short; or the "
-            "entry of a job.",
+            help="A kind of block, such as regex; a class of your own, such as mine.rules.Short; an "
+            "optimizer, such as torch.optim.SGD; or the entry of a job.",
         ),
     ] = "",
     *,
     output: Output,
 ) -> None:
-    """Show the options of a block or a job, with types and defaults; without NAME list the blocks."""
+    """Show the options of a block, a class or a job, with types and defaults; without NAME list the blocks."""
     kinds = {_kind(cls): cls for cls in typing.get_args(BlockConfig)}
     if not name:
         blocks = {kind: _summary(BLOCKS[cls]) for kind, cls in sorted(kinds.items())}
@@ -47,7 +50,7 @@ def fields(
         return
     ports = ""
     if "." in name and name.rpartition(".")[2][0:1].isupper():  # a class; entries are functions
-        cls = find_class(name, "tokenmill fields")
+        cls = _find_class(name)
     elif "." in name:
         function, cls = load_entry(name, "tokenmill fields")
         ports = _describe_ports(function, cls)
@@ -55,7 +58,7 @@ def fields(
         cls = kinds[name]
     else:
         raise unknown("kind of block", name, kinds, "tokenmill fields")
-    options = list(_fields(cls))
+    options = list(_arguments(cls) if is_optimizer(cls) else _fields(cls))
     successor = moved.current_name(name)
     deprecation = f"\n  Deprecated: use {successor}." if successor != name else ""
     output.show(
@@ -63,6 +66,28 @@ def fields(
         lambda: _print(f"{name}: {_summary(BLOCKS.get(cls, cls))}{deprecation}{ports}", options),
         "\n".join(one["name"] for one in options),
     )
+
+
+def _find_class(name: str) -> type[Any]:
+    """Import an optimizer or a dataclass; anything else gets the error of a block."""
+    cls: type[Any] = import_custom(name, "class", "tokenmill fields")
+    is_known = is_optimizer(cls) or "__dataclass_fields__" in vars(cls)
+    return cls if is_known else find_class(name, "tokenmill fields")
+
+
+def _arguments(cls: type[Any]) -> typing.Iterator[dict[str, str]]:
+    """The same as ``_fields`` for an optimizer, with the meanings under ``Args:`` in its docstring."""
+    text = f"{cls.__doc__ or ''}\n\n{cls.__init__.__doc__ or ''}"
+    for name, (hint, default) in options_of(cls).items():
+        found = re.search(rf"^( +){name}(?: \(.*?\))?:(.*(?:\n\1 +\S.*)*)", text, re.MULTILINE)
+        meaning = " ".join(found[2].split()) if found else ""
+        is_required = default is inspect.Parameter.empty
+        yield {
+            "name": name,
+            "type": hint.__name__ if isinstance(hint, type) else str(hint).replace("typing.", ""),
+            "default": SCHEDULED.get(name) or ("" if is_required else repr(default)),
+            "meaning": "Set by the trainer at every step." if name in SCHEDULED else meaning,
+        }
 
 
 def _kind(cls: type[Any]) -> str:

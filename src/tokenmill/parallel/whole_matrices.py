@@ -10,7 +10,7 @@ import itertools
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import torch
@@ -20,13 +20,15 @@ from tokenmill.parallel.collectives import Group, all_to_all, gather_objects
 from tokenmill.parallel.data_parallel import ParameterRows
 from tokenmill.parallel.parts import MAX_ROUND_VALUES, Shape
 
-__all__ = ["WholeMatrices"]
+__all__ = ["WholeMatrices", "WholeParameter", "WholeParameters"]
 
 Slices = tuple[slice, ...]
 
 
 class _Box(NamedTuple):
     rank: int
+    name: str
+    """Of the rows on that rank."""
     offset: Shape
     shape: Shape
     is_source: bool
@@ -41,6 +43,7 @@ class _Unit:
     offset: Shape
     shape: Shape
     boxes: tuple[_Box, ...]
+    replica: int = 0
 
     def slices(self, box: _Box) -> tuple[Slices, Slices]:
         """Its overlap with a box: within the unit, and within the box."""
@@ -83,7 +86,7 @@ class WholeMatrices:
     def __init__(self, rows: Mapping[str, ParameterRows], everyone: Group) -> None:
         self._everyone = everyone
         own = [
-            (name, each.replicas.rank, each.placement.shape, _box(each, everyone.rank))
+            (name, each.replicas.rank, each.placement.shape, _box(name, each, everyone.rank))
             for name, each in rows.items()
             if each.values.numel()
         ]
@@ -91,35 +94,39 @@ class WholeMatrices:
         for name, replica, shape, box in itertools.chain(*gather_objects(own, everyone)):
             holders[name, replica, shape].append(box)
         units = [unit for (name, _, shape), boxes in holders.items() for unit in _units(name, shape, boxes)]
-        self._rounds = [_round(assigned, everyone.rank) for assigned in _assign(units)]
+        self._rounds = [_round(assigned, everyone.rank) for assigned in _assign(units, _matmul_work)]
 
     def apply(
         self, function: Callable[[Tensor], Tensor], boxes: Mapping[str, Tensor], dtype: torch.dtype
     ) -> None:
         """Overwrite boxes with their part of ``function(whole)``, which sees ``dtype``. A collective."""
-        device = self._everyone.device
         for each in self._rounds:
-            wholes = [torch.empty(unit.shape, dtype=dtype, device=device) for unit in each.units]
-            self._move(
-                [
-                    (piece.peer, boxes[str(piece.key)][piece.slices])
-                    for piece in each.of_boxes
-                    if piece.is_source
-                ],
-                [
-                    (piece.peer, wholes[int(piece.key)][piece.slices])
-                    for piece in each.of_units
-                    if piece.is_source
-                ],
-                None if each.is_local else dtype,
-            )
+            wholes = self._gather(each, boxes, dtype)
             for number, whole in enumerate(wholes):
                 wholes[number] = function(whole)
-            self._move(
-                [(piece.peer, wholes[int(piece.key)][piece.slices]) for piece in each.of_units],
-                [(piece.peer, boxes[str(piece.key)][piece.slices]) for piece in each.of_boxes],
-                None if each.is_local else dtype,
-            )
+            self._scatter(each, wholes, boxes, dtype)
+
+    def _gather(self, each: _Round, boxes: Mapping[str, Tensor], dtype: torch.dtype) -> list[Tensor]:
+        wholes = [torch.empty(unit.shape, dtype=dtype, device=self._everyone.device) for unit in each.units]
+        self._move(
+            [(piece.peer, boxes[str(piece.key)][piece.slices]) for piece in each.of_boxes if piece.is_source],
+            [
+                (piece.peer, wholes[int(piece.key)][piece.slices])
+                for piece in each.of_units
+                if piece.is_source
+            ],
+            None if each.is_local else dtype,
+        )
+        return wholes
+
+    def _scatter(
+        self, each: _Round, wholes: Sequence[Tensor], boxes: Mapping[str, Tensor], dtype: torch.dtype
+    ) -> None:
+        self._move(
+            [(piece.peer, wholes[int(piece.key)][piece.slices]) for piece in each.of_units],
+            [(piece.peer, boxes[str(piece.key)][piece.slices]) for piece in each.of_boxes],
+            None if each.is_local else dtype,
+        )
 
     def _move(
         self,
@@ -143,6 +150,82 @@ class WholeMatrices:
             target.copy_(values)
 
 
+class WholeParameter(NamedTuple):
+    """A parameter, or one expert's matrix of it."""
+
+    name: str
+    """Its stored name."""
+    key: str
+    """The same, followed by the number of the expert if it is one."""
+    shape: Shape
+    replica: int
+    """Which of the sets of ranks that repeat the same work this one belongs to."""
+
+
+class WholeParameters(WholeMatrices):
+    """Gives each parameter of any shape to one rank, always the same, which may thus keep state for it.
+
+    Args:
+        rows: name -> this rank's part of a parameter. A tied output layer follows the embedding.
+        everyone: all ranks.
+
+    Attributes:
+        own: the parameters of this rank.
+    """
+
+    def __init__(self, rows: Mapping[str, ParameterRows], everyone: Group) -> None:
+        self._everyone = everyone
+        own = [
+            ((each.stored_name, each.replicas.rank), each.placement, _box(name, each, everyone.rank))
+            for name, each in rows.items()
+            if each.values.numel()
+        ]
+        holders: dict[tuple[str, int], list[_Box]] = defaultdict(list)
+        placements = {}
+        for key, placement, box in itertools.chain(*gather_objects(own, everyone)):
+            holders[key].append(box)
+            placements[key[0]] = placement
+        self._stacks = {name for name, each in placements.items() if each.is_expert and len(each.shape) == 3}
+        units = [
+            unit
+            for (name, replica), boxes in holders.items()
+            for unit in self._cut(_Unit(name, (), placements[name].shape, tuple(boxes), replica))
+        ]
+        # balanced by size, since the state takes memory all the time
+        self._rounds = [_round(assigned, everyone.rank) for assigned in _assign(units, math.prod)]
+        self.own = [self._describe(unit) for each in self._rounds for unit in each.units]
+
+    def _cut(self, whole: _Unit) -> Iterator[_Unit]:
+        if whole.name not in self._stacks:
+            yield replace(whole, offset=(0,) * len(whole.shape))
+            return
+        for expert in range(whole.shape[0]):
+            inside = tuple(box for box in whole.boxes if 0 <= expert - box.offset[0] < box.shape[0])
+            yield replace(whole, offset=(expert, 0, 0), shape=(1, *whole.shape[1:]), boxes=inside)
+
+    def _describe(self, unit: _Unit) -> WholeParameter:
+        if unit.name in self._stacks:
+            return WholeParameter(unit.name, f"{unit.name}.{unit.offset[0]}", unit.shape[1:], unit.replica)
+        return WholeParameter(unit.name, unit.name, unit.shape, unit.replica)
+
+    def update(
+        self,
+        function: Callable[[WholeParameter, Tensor, Tensor], None],
+        values: Mapping[str, Tensor],
+        gradients: Mapping[str, Tensor],
+        dtype: torch.dtype,
+    ) -> None:
+        """Let ``function(parameter, values, gradient)`` change whole values in place. A collective."""
+        for each in self._rounds:
+            wholes = self._gather(each, values, dtype)
+            whole_gradients = self._gather(each, gradients, dtype)
+            for unit, whole, gradient in zip(each.units, wholes, whole_gradients, strict=True):
+                parameter = self._describe(unit)
+                function(parameter, whole.view(parameter.shape), gradient.view(parameter.shape))
+            del whole_gradients
+            self._scatter(each, wholes, values, dtype)
+
+
 def _shaped(flat: Tensor, views: Sequence[tuple[int, Tensor]]) -> list[Tensor]:
     ends = itertools.accumulate(view.numel() for _, view in views)
     return [
@@ -150,9 +233,9 @@ def _shaped(flat: Tensor, views: Sequence[tuple[int, Tensor]]) -> list[Tensor]:
     ]
 
 
-def _box(rows: ParameterRows, rank: int) -> _Box:
+def _box(name: str, rows: ParameterRows, rank: int) -> _Box:
     shape = tuple(rows.values.movedim(0, rows.dim).shape)
-    return _Box(rank, rows.placement.offset, shape, rows.placement.is_owner)
+    return _Box(rank, name, rows.placement.offset, shape, rows.placement.is_owner)
 
 
 def _units(name: str, shape: Shape, boxes: Sequence[_Box]) -> Iterator[_Unit]:
@@ -167,14 +250,18 @@ def _units(name: str, shape: Shape, boxes: Sequence[_Box]) -> Iterator[_Unit]:
         yield _Unit(name, (start, 0, 0), (end - start, *shape[1:]), inside)
 
 
-def _assign(units: Sequence[_Unit]) -> list[list[tuple[int, _Unit]]]:
+def _matmul_work(shape: Shape) -> int:
+    return math.prod(shape) * min(shape[-2:])
+
+
+def _assign(units: Sequence[_Unit], work_of: Callable[[Shape], int]) -> list[list[tuple[int, _Unit]]]:
     """Rounds of (rank, unit): the largest first, each to the holder with the least work so far."""
     rounds: dict[int, list[tuple[int, _Unit]]] = defaultdict(list)
     work: Counter[int] = Counter()
     latest: dict[int, tuple[int, int]] = {}
     for unit in sorted(units, key=lambda unit: -math.prod(unit.shape)):
         size, rank = math.prod(unit.shape), min((box.rank for box in unit.boxes), key=work.__getitem__)
-        work[rank] += size * min(unit.shape[-2:])
+        work[rank] += work_of(unit.shape)
         number, filled = latest.get(rank, (0, 0))
         latest[rank] = (
             (number + 1, size) if filled and filled + size > MAX_ROUND_VALUES else (number, filled + size)
@@ -192,7 +279,7 @@ def _round(assigned: Sequence[tuple[int, _Unit]], rank: int) -> _Round:
         for box in unit.boxes
     ]
     of_boxes = [
-        _Piece(worker, unit.name, unit.slices(box)[1], box.is_source)
+        _Piece(worker, box.name, unit.slices(box)[1], box.is_source)
         for worker, unit in assigned
         for box in unit.boxes
         if box.rank == rank

@@ -20,6 +20,8 @@ from tokenmill.parallel.collectives import World, all_reduce
 from tokenmill.parallel.data_parallel import finish_step
 from tokenmill.parallel.devices import choose_dtype
 from tokenmill.training.checkpointing.saving import LocalTensor, local_buffers, local_tensors
+from tokenmill.training.custom.interfaces import measure_losses
+from tokenmill.training.custom.losses import Objective
 from tokenmill.training.loader import Batch, Loader, Stream
 from tokenmill.training.monitoring.metrics import StepClock
 from tokenmill.training.optimization.guard import GuardConfig, Verdict
@@ -39,7 +41,7 @@ class StepResult:
     """Result of one step."""
 
     loss: float
-    """Mean negative log-likelihood per valid label of the global batch, in nats."""
+    """Mean negative log-likelihood per valid label of the global batch, in nats, plus custom losses."""
     gradient_norm: float
     """Norm of the gradient before clipping."""
     learning_rate: float
@@ -57,6 +59,8 @@ class StepResult:
     """Some rank asked for a checkpoint."""
     own_seconds: tuple[float, ...] = ()
     """The ``own_seconds`` of all ranks, in rank order."""
+    terms: Mapping[str, float] = field(default_factory=dict)
+    """With custom losses, the mean of each and of the cross-entropy."""
 
     @property
     def skip_reason(self) -> str:
@@ -86,12 +90,15 @@ class Learner:
         loader: source of batches.
         batches: batch sizes, each a whole number of microbatches per data parallel rank.
         microbatch_size: sequences per forward pass.
-        optimizer: hyperparameters of AdamW or Muon.
+        optimizer: the optimizer and its hyperparameters.
         schedule: the learning rate.
         guard: handling of non-finite steps and loss spikes.
 
     Raises:
         ConfigError: a batch does not divide into microbatches.
+
+    Attributes:
+        objective: custom losses; None: the cross-entropy alone.
     """
 
     def __init__(
@@ -121,6 +128,7 @@ class Learner:
             mup=factors_to_compose(optimizer, model.config),
         )
         self.optimizer = self._guarded.optimizer
+        self.objective: Objective | None = None
         self._skipped_samples = 0
 
     def start(self, task: Task, *, has_new_tokens: bool) -> None:
@@ -154,7 +162,9 @@ class Learner:
         clock.mark("data")
         num_valid = self._count_valid(batches)
         clock.mark("wait")
-        losses = self.model.backward(batches, num_valid, z_loss=self._config.z_loss)
+        if self.objective is not None:
+            self.objective.start_step(step)
+        losses = self.model.backward(batches, num_valid, z_loss=self._config.z_loss, objective=self.objective)
         clock.mark("passes")
         finish_step(self.model.buckets)
         agreed = self._reduce_loss(losses, num_valid, stop=stop, save=save, own_seconds=own_seconds)
@@ -180,7 +190,14 @@ class Learner:
             verdict=verdict,
             expert_loads=tuple(loads),
             seconds=clock.seconds,
+            terms=self._reduce_terms(num_valid),
         )
+
+    def _reduce_terms(self, num_valid: int) -> dict[str, float]:
+        if self.objective is None:
+            return {}
+        means = all_reduce(self.objective.totals, self.model.layout.everyone) / num_valid
+        return dict(zip(self.objective.names, means.tolist(), strict=True))
 
     def _batches(self, step: int) -> list[Batch]:
         """Return this rank's microbatches of a step, and start to prefetch those of the next."""
@@ -293,7 +310,8 @@ def build_learner(
     config: TrainerConfig, model: TransformerConfig, world: World, loader: Loader, *, initialise: bool = True
 ) -> Learner:
     """Build this rank's learner; without ``initialise`` its weights have no values yet."""
-    return Learner(
+    measure_losses(config.losses, model, cp=config.parallel.cp)  # also if no plan has tried them
+    learner = Learner(
         ParallelModel(
             model,
             world,
@@ -310,3 +328,6 @@ def build_learner(
         schedule=config.learning_rates(),
         guard=config.guard,
     )
+    if config.losses:
+        learner.objective = Objective(config.losses, config.cross_entropy_weight, world.device)
+    return learner

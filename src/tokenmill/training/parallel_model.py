@@ -42,6 +42,7 @@ from tokenmill.parallel.sharded_gradients import ShardedGradients
 from tokenmill.parallel.sharded_weights import ShardedWeights, ShardGroups, shard_parameters, shards_of
 from tokenmill.parallel.unit_passes import UnitPasses
 from tokenmill.training.compute_settings import check_compiler
+from tokenmill.training.custom.losses import Objective
 from tokenmill.training.loader import Batch
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.recompute import block_runner
@@ -256,13 +257,21 @@ class ParallelModel:
             documents=batch.documents,
         )
 
-    def backward(self, batches: Sequence[Batch], num_valid: int, *, z_loss: float = 0.0) -> Tensor:
+    def backward(
+        self,
+        batches: Sequence[Batch],
+        num_valid: int,
+        *,
+        z_loss: float = 0.0,
+        objective: Objective | None = None,
+    ) -> Tensor:
         """Run the forward and backward passes of a step. The caller must finish reducing ``buckets``.
 
         Args:
             batches: this rank's slices of the microbatches, all of one size.
             num_valid: valid labels of the whole step, over all ranks.
             z_loss: as in ``Transformer.loss``.
+            objective: adds custom losses to the result.
 
         Returns:
             Sum of negative log-likelihoods and z-loss, float64. Zero except on the first tensor parallel rank
@@ -277,7 +286,10 @@ class ParallelModel:
             module.loss_scale.value = 1 / num_valid
         for buckets in self.buckets:
             buckets.start_step()
-        passes = [_ChunkForward(self, chunk, batches, num_valid, z_loss=z_loss) for chunk in self.chunks]
+        passes = [
+            _ChunkForward(self, chunk, batches, num_valid, z_loss=z_loss, objective=objective)
+            for chunk in self.chunks
+        ]
         self.run_schedule(self._schedules[len(batches)], passes)
         return self._local_loss(passes)
 
@@ -397,9 +409,11 @@ class _ChunkForward:
         num_valid: int,
         *,
         z_loss: float = 0.0,
+        objective: Objective | None = None,
     ) -> None:
         self._model, self._chunk, self._batches, self._num_valid = model, chunk, batches, num_valid
         self._z_loss = z_loss
+        self._objective = objective
         self.total = torch.zeros((), dtype=torch.float64, device=model.device)
 
     def __call__(self, received: Tensor | None, microbatch: int) -> Tensor:
@@ -408,6 +422,9 @@ class _ChunkForward:
         hidden: Tensor = self._chunk(inputs, **self._model.options(len(batch.inputs), batch.documents))
         if not self._chunk.chunk.has_head:
             return hidden
-        loss = self._chunk.loss(hidden, batch.labels, z_loss=self._z_loss)
+        if self._objective is None:
+            loss = self._chunk.loss(hidden, batch.labels, z_loss=self._z_loss)
+        else:
+            loss = self._objective(self._chunk, hidden, batch, z_loss=self._z_loss)
         self.total += loss.detach()
         return loss / self._num_valid

@@ -1,7 +1,7 @@
 """Training options: model, data, schedules, checkpoints and parallelism."""
 
 from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import Any, Literal
 
@@ -9,6 +9,7 @@ from tokenmill import values
 from tokenmill.errors import ConfigError
 from tokenmill.models.continued import model_pins
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.training.custom.interfaces import CustomCallback, CustomLoss
 from tokenmill.training.monitoring.trackers import TrackerKind
 from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
@@ -120,7 +121,14 @@ class TrainerConfig:
     schedule: ScheduleConfig = field(default_factory=ScheduleConfig)
     """Learning rate."""
     optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
-    """AdamW or Muon."""
+    """AdamW, Muon or a ``torch.optim`` class."""
+    losses: tuple[CustomLoss, ...] = added(())
+    """Terms that are added to the training loss, each as ``{kind: mine.losses.Entropy, OPTION: VALUE}``. The
+    held-out loss stays the cross-entropy."""
+    cross_entropy_weight: float = added(1.0)
+    """Weight of the cross-entropy, with its z-loss, beside ``losses``; 0: they replace it."""
+    callbacks: tuple[CustomCallback, ...] = added(())
+    """Classes that are called after every step, each as ``{kind: mine.watch.Drift, OPTION: VALUE}``."""
     heldout_input: str = "heldout"
     """Name of the input with held-out token shards; no held-out loss if the job has no such input."""
     heldout_every_steps: int = 50
@@ -210,6 +218,14 @@ class TrainerConfig:
                 got="true",
                 fix="--set jobs.JOB.config.parallel.compile=false",
             )
+        check_range(self, "cross_entropy_weight", at_least=0, finite=True)
+        if self.cross_entropy_weight != 1 and not self.losses:
+            raise ConfigError(
+                "the cross-entropy has a weight, but there is no other loss",
+                where="cross_entropy_weight",
+                expected="1, or a class in losses",
+                got=str(self.cross_entropy_weight),
+            )
         parse_step_range(self.profile_steps)
         mixture_stages(self.mixture, seq_len=self.seq_len)
         self.learning_rates()
@@ -266,7 +282,7 @@ class TrainerConfig:
     def learning_rates(self, batches: BatchSchedule | None = None) -> LearningRateSchedule:
         """The learning rate schedule in tokens; a branched run passes its own ``batches``."""
         batches = batches or self.batches
-        options = asdict(self.schedule)
+        options = dict(vars(self.schedule))
         peak, warmup_steps = options.pop("peak_learning_rate"), options.pop("warmup_steps")
         total_tokens, decay_steps = batches.consumed_tokens(self.num_steps), options.pop("decay_steps")
         if not 0 <= decay_steps <= self.num_steps:

@@ -36,6 +36,7 @@ from tokenmill.training.checkpointing.previous_run import (
 from tokenmill.training.checkpointing.saving import LocalTensor
 from tokenmill.training.checkpointing.start_model import check_places
 from tokenmill.training.compute_settings import compute_settings
+from tokenmill.training.custom.callbacks import Callbacks, Step
 from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
 from tokenmill.training.learner import StepResult, build_learner
@@ -139,6 +140,7 @@ class _TrainingLoop:
         self._batches = config.batches
         self._tracker = tracker
         self._hook = HookRunner(hook, task, tracker, config.num_steps)
+        self._callbacks = Callbacks(config.callbacks, world.everyone)
         # matmuls in reduced precision run on tensor cores, to which the peak of float32 does not apply
         is_reduced = config.dtype == "float32" and config.products != "exact"
         self._peak = None if is_reduced else peak_flops(world.device, DTYPES[config.dtype], task.hardware)
@@ -224,8 +226,10 @@ class _TrainingLoop:
                 self._watch.status.timing("evaluation"),
             ):
                 heldout = measure_heldout(config, step, self._learner, self._data)
-        if is_last or heldout or step == 1 or step % config.log_every_steps == 0:
-            self._record(step, result, heldout)
+        is_logged = is_last or bool(heldout) or step == 1 or step % config.log_every_steps == 0
+        custom = self._call_back(step, result, is_logged=is_logged) if config.callbacks else {}
+        if is_logged or custom:
+            self._record(step, result, heldout | custom)
         if is_last or result.stop or result.save or step % config.checkpoint_every_steps == 0:
             self._save(step)
         if is_last or result.stop:
@@ -238,7 +242,20 @@ class _TrainingLoop:
         self._run_hook(step)
         return step
 
-    def _record(self, step: int, result: StepResult, heldout: Mapping[str, Any]) -> None:
+    def _call_back(self, step: int, result: StepResult, *, is_logged: bool) -> dict[str, float | None]:
+        done = Step(
+            number=step,
+            consumed_tokens=self._batches.consumed_tokens(step),
+            loss=result.loss,
+            gradient_norm=result.gradient_norm,
+            learning_rate=result.learning_rate,
+            is_logged=is_logged,
+            model=self._learner.model,
+        )
+        with self._task.doing("callback", f"the callbacks after step {step}"):
+            return self._callbacks.after(done)
+
+    def _record(self, step: int, result: StepResult, measured: Mapping[str, Any]) -> None:
         config = self._config
         model = self._data.model
         speed = self._tokens_since / max(self._seconds_since, 1e-9)
@@ -249,7 +266,7 @@ class _TrainingLoop:
             "step": step,
             "consumed_tokens": self._batches.consumed_tokens(step),
             **step_fields(config, step, result),
-            **heldout,
+            **measured,
             "tokens_per_second": speed,
             "tokens_per_second_per_rank": per_rank,
             "mfu": model_flops_utilization(full, self._peak),
@@ -261,14 +278,15 @@ class _TrainingLoop:
         if self._task.rank == 0:
             self._checkpointer.metrics.append(record)
             self._task.log.info(format_log_line(record, self._config.num_steps))
-            if heldout:
-                self._task.log.info("step %d: held-out loss %.4f", step, heldout["heldout_loss"])
+            if "heldout_loss" in measured:
+                self._task.log.info("step %d: held-out loss %.4f", step, measured["heldout_loss"])
             scalars = {key: value for key, value in record.items() if isinstance(value, (int, float))}
             self._tracker.log(scalars, step=step)
 
     def _save(self, step: int) -> None:
         self._saved_step = step
         counters = self._learner.counters() | self._data.counters() | self._comparison.counters()
+        counters |= self._callbacks.counters()
         counters |= {ANCESTORS: list(self._ancestors)} if self._ancestors else {}
         with self._task.doing("save", f"the save after step {step}"), self._watch.saving(step):
             self._checkpointer.save(
@@ -338,6 +356,7 @@ class _TrainingLoop:
         self._ancestors = self._ancestors or counters.get(ANCESTORS, ())
         self._data.follow(state)
         self._comparison.restore(counters)
+        self._callbacks.restore(counters)
         self._set_schedules(self._config.batches.after(**counters.get("begun_after", {})))
         self._learner.restore(counters)
         return state.step
@@ -395,6 +414,7 @@ class _TrainingLoop:
         if self._config.schedule.shape == "wsd":  # rejects a checkpoint in the decay phase
             self._config.learning_rates(self._batches).cool_down(state.consumed_tokens, 1)
         self._learner.restore(state.extra["counters"] | CURRENT_RULES)  # the rules are this training's own
+        self._callbacks.restore(state.extra["counters"])
         self._data.follow(state)
         return state.step
 

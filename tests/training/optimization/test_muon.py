@@ -11,9 +11,10 @@ from tokenmill import checkpoint
 from tokenmill.errors import ConfigError
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.parallel import whole_matrices
-from tokenmill.training.optimization.muon import build_optimizer, orthogonalise
+from tokenmill.training.optimization.muon import orthogonalise
 from tokenmill.training.optimization.mup import optimizer_for
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
+from tokenmill.training.optimization.update import build_optimizer
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.parallel_model import ParallelModel
 

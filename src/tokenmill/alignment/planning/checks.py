@@ -10,6 +10,7 @@ from tokenmill.models.origins import check_ids, config_at, model_at, naming_job
 from tokenmill.tokens.origins import Vocabulary, check_same, tokenizer_at
 from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY
 from tokenmill.training.optimization.rules import RuleMatcher
+from tokenmill.training.optimization.table import check_optimizer
 
 __all__ = ["check_alignment"]
 
@@ -24,6 +25,7 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
         FormatError: the tokenizer or a file of examples is damaged, or the model can have no adapter.
     """
     warnings = [*_check_lora(config, request), *_check_rules(config, request)]
+    warnings += check_optimizer(config.optimizer) if isinstance(config, TuningConfig) else ()
     tokenizer = tokenizer_at(request.origins.get("tokenizer"))
     if tokenizer is None:
         return Findings(warnings=tuple(warnings))

@@ -10,6 +10,7 @@ from tokenmill.alignment.planning.origins import importer_of, max_tokens_at, siz
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import EstimateRequest, EstimateTable, JobEstimate, problem_text
 from tokenmill.training.checkpointing.checkpointer import SavePolicy
+from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.planning.calibration import measure_hardware
 from tokenmill.training.planning.checkpoint_disk import CheckpointPlan, checkpoint_bytes, with_checkpoints
 from tokenmill.training.planning.fitting import usable_bytes
@@ -39,8 +40,9 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
     estimate = _estimate_setup(asked, replace(request, hardware=hardware), key)
     if not (isinstance(config, TuningConfig) and estimate.tables):
         return estimate
+    num_moments = entry_of(asked.optimizer).max_moments
     plan = CheckpointPlan(
-        num_bytes=checkpoint_bytes(num_learning(asked), asked.dtype),
+        num_bytes=checkpoint_bytes(num_learning(asked), asked.dtype, num_moments=num_moments),
         num_recent=SavePolicy.keep,
         every_steps=config.checkpoint_every_steps,
         every_seconds=config.checkpoint_every_seconds,

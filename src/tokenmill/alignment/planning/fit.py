@@ -14,6 +14,7 @@ from tokenmill.alignment.planning.memory import Peak, Setup, layout_of, needed_c
 from tokenmill.errors import ConfigError
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import Recompute, ShardingKind
 from tokenmill.training.planning.fitting import MAX_SHARE, usable_bytes
 
@@ -109,7 +110,7 @@ def setup_of(
         nf4=config.nf4,
         parallel=config.parallel,
         microbatch_tokens=config.microbatch_tokens,
-        optimizer=config.optimizer.kind if isinstance(config, TuningConfig) else "adamw",
+        optimizer=entry_of(config.optimizer) if isinstance(config, TuningConfig) else "adamw",
     )
 
 

@@ -22,6 +22,7 @@ from tokenmill.models.parameter_shapes import block_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import FORWARD
+from tokenmill.training.optimization.table import OptimizerEntry, entry_of
 from tokenmill.training.parallel_config import ParallelConfig, check
 from tokenmill.training.planning.activations import HeadBytes, block_bytes, table_bytes, working_bytes
 from tokenmill.training.planning.memory import TrainingLayout, message_bytes, schedule_states
@@ -66,8 +67,8 @@ class Setup:
     offload: bool = False
     cache_tokens: int = 0
     """Limit of the KV cache."""
-    optimizer: str = "adamw"
-    """As ``OptimizerConfig.kind``."""
+    optimizer: OptimizerEntry | str = "adamw"
+    """Its entry in the table of optimizers, or its kind."""
 
     @property
     def text_tokens(self) -> int:
@@ -375,7 +376,9 @@ class _Stage:
                 parts["activations"] -= kept if not chunk.has_head or self.held.has_score else 0
                 yield parts | {"communication": messages + (units.ends or gradient)}
         if self._learns_all:
-            yield {"Muon's temporaries": self.layout.muon_bytes(self._rank)}
+            yield {
+                f"{entry_of(self._setup.optimizer).name}'s temporaries": self.layout.update_bytes(self._rank)
+            }
         if self._sharding in ("optimizer", "gradients") and self._learns_all:
             yield {"communication": self._whole_bytes // self._setup.parallel.shard_size(self._mesh)}
 

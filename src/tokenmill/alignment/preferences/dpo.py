@@ -20,7 +20,16 @@ from tokenmill.alignment.model import ExampleModel, Loss, Terms
 from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.planning.work import Work
-from tokenmill.alignment.preferences.losses import LOSSES, LossOptions, Side, agreement, kto
+from tokenmill.alignment.preferences.losses import (
+    LOSSES,
+    CustomPreferenceLoss,
+    LossOptions,
+    Side,
+    agreement,
+    custom_loss,
+    kto,
+    probe_loss,
+)
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import ConfigError, InputError
@@ -38,10 +47,12 @@ class DpoConfig(OfflineConfig):
 
     base_learning_rate: ClassVar[float] = 1e-6
 
-    loss: Literal["sigmoid", "hinge", "ipo", "ipo_sum", "robust", "apo_zero", "kto", "orpo", "simpo"] = (
-        "sigmoid"
-    )
-    """The loss; kto needs labelled examples, orpo and simpo need no reference."""
+    loss: (
+        Literal["sigmoid", "hinge", "ipo", "ipo_sum", "robust", "apo_zero", "kto", "orpo", "simpo"]
+        | CustomPreferenceLoss
+    ) = "sigmoid"
+    """The loss; kto needs labelled examples, orpo and simpo need no reference. A class is named as in
+    ``{kind: mine.losses.Squared, OPTION: VALUE}``; ``beta`` then only scales the logged margin."""
     beta: float = 0.1
     """β: the larger, the nearer the model stays to the reference; simpo needs about 2."""
     label_smoothing: float = 0.0
@@ -60,6 +71,8 @@ class DpoConfig(OfflineConfig):
         super().__post_init__()
         check_range(self, "beta", "desirable_weight", above=0, finite=True)
         check_range(self, "sft_weight", "simpo_gamma", at_least=0, finite=True)
+        if not isinstance(self.loss, str):
+            probe_loss(self.loss)
         if self.label_smoothing and not (
             0 < self.label_smoothing < 0.5 and self.loss in ("sigmoid", "robust", "simpo")
         ):
@@ -92,13 +105,17 @@ def objective(
 
     def loss(number: int, logprobs: Sequence[Tensor]) -> Terms:
         answers = batch[number].answers
-        if config.loss in ("orpo", "simpo"):
+        if config.loss in ("orpo", "simpo") or not getattr(config.loss, "needs_reference", True):
             chosen, rejected = Side(logprobs[0][-len(answers[0].ids) :]), Side(logprobs[1])
             margin = config.beta * (chosen.logprobs.mean() - rejected.logprobs.mean())
         else:
             chosen, rejected = map(_side, logprobs, answers)
             margin = config.beta * (chosen.ratio - rejected.ratio)
-        own = LOSSES[config.loss](chosen, rejected, constants) / len(batch)
+        if isinstance(config.loss, str):
+            own = LOSSES[config.loss](chosen, rejected, constants) / len(batch)
+        else:
+            during = f"on rank {model.layout.everyone.rank}"
+            own = custom_loss(config.loss, chosen, rejected, during) / len(batch)
         return {
             "loss": own - sft_weight * logprobs[0].sum(),
             "accuracy": agreement(margin) / len(batch),

@@ -4,13 +4,17 @@
 """
 
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import Annotated, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
 from torch.nn.functional import logsigmoid
 
-__all__ = ["Side", "agreement", "kto"]
+from tokenmill.custom import Interface, blaming, name_of, source_of
+from tokenmill.errors import ConfigError
+from tokenmill.values import ByName
+
+__all__ = ["CustomPreferenceLoss", "PreferenceLoss", "Side", "agreement", "kto"]
 
 
 class Side(NamedTuple):
@@ -88,6 +92,51 @@ def orpo(chosen: Side, rejected: Side, constants: LossOptions) -> Tensor:
 LOSSES: Mapping[str, Callable[[Side, Side, LossOptions], Tensor]] = {
     loss.__name__: loss for loss in (sigmoid, hinge, ipo, ipo_sum, robust, apo_zero, simpo, orpo)
 }
+
+
+class PreferenceLoss(Protocol):
+    """A custom loss of a pair: a frozen dataclass, whose fields are its options.
+
+    With ``needs_reference = False`` in the class, the examples need no log-probabilities of a reference.
+    """
+
+    def loss(self, chosen: Side, rejected: Side) -> Tensor:
+        """Return the loss of one pair, a tensor without dims."""
+
+
+PREFERENCE_LOSS = Interface(what="preference loss", method="loss", parameters=("chosen", "rejected"))
+CustomPreferenceLoss = Annotated[PreferenceLoss, ByName(PREFERENCE_LOSS.find)]
+
+
+def custom_loss(loss: PreferenceLoss, chosen: Side, rejected: Side, during: str) -> Tensor:
+    """Call a custom loss; raises ConfigError if it fails, or returns anything but one number in a tensor."""
+    with blaming(loss, during, ConfigError):
+        result: object = loss.loss(chosen, rejected)
+    if not isinstance(result, Tensor) or result.dim():
+        raise ConfigError(
+            f"{name_of(loss)} does not return one number for a pair",
+            where=f"{source_of(loss.loss)}, {during}",
+            expected="a tensor without dims",
+            got=f"a tensor {list(result.shape)}" if isinstance(result, Tensor) else repr(result)[:100],
+            fix="sum or average over the tokens of logprobs",
+        )
+    return result
+
+
+@torch.enable_grad()
+def probe_loss(loss: PreferenceLoss) -> None:
+    """Try a custom loss on a made-up pair; raises ConfigError if it fails, has no gradient, or has state."""
+    attributes = repr(vars(loss))
+    chosen, rejected = (Side(torch.linspace(-2, -1, size, requires_grad=True), -6.0) for size in (3, 5))
+    first, second = (custom_loss(loss, chosen, rejected, "in a trial on a made-up pair") for _ in range(2))
+    if not first.requires_grad:
+        what, fix = "has no gradient", "compute it from logprobs or ratio, without detach() or item()"
+    elif repr(vars(loss)) != attributes or not torch.allclose(first, second, rtol=0, atol=0, equal_nan=True):
+        what = "keeps state or draws random numbers, which a checkpoint would lose"
+        fix = "let it depend on its options and the two answers alone"
+    else:
+        return
+    raise ConfigError(f"{name_of(loss)} {what}", where=source_of(loss.loss), fix=fix)
 
 
 def kto(answer: Side, *, is_desirable: bool, kl: float, beta: float) -> Tensor:

@@ -57,7 +57,10 @@ def local_tensors(chunks: Iterable[GradientBuckets], optimizer: AdamW) -> list[L
                     replicas=rows.replicas,
                 )
                 result.append(part)
-    return result
+    return result + [
+        LocalTensor(name=f"optimizer.{name}", values=values, placement=placement, replicas=replicas)
+        for name, values, placement, replicas in optimizer.placed_state()
+    ]
 
 
 def local_buffers(chunks: Iterable[nn.Module], layout: Layout) -> list[LocalTensor]:

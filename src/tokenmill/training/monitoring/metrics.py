@@ -120,7 +120,12 @@ def format_log_line(record: Mapping[str, Any], num_steps: int) -> str:
         f"  per rank {record['tokens_per_second_per_rank']:.0f}"
         f"  MFU {_format(record['mfu'], '.1%')}"
         f"  memory {record['peak_memory_bytes'] / 1e9:.2f} GB"
-    )
+    ) + "".join(f"  {key} {_format(record[key], '.4g')}" for key in _custom_keys([record]))
+
+
+def _custom_keys(records: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the keys of custom losses and of callbacks' metrics, which alone have a slash."""
+    return sorted({key for record in records for key in record if "/" in key})
 
 
 def _format(value: float | str | None, form: str) -> str:
@@ -154,7 +159,7 @@ def _heldout_curve(records: Sequence[Mapping[str, Any]]) -> list[list[float]]:
 def add_to_report(
     report: Report, records: Sequence[Mapping[str, Any]], *, first_heldout: Sequence[float] = ()
 ) -> None:
-    """Plot loss, held-out loss, learning rate, gradient norm and throughput over steps.
+    """Plot loss, held-out loss, learning rate, gradient norm, throughput and custom metrics over steps.
 
     ``first_heldout`` is the step and the held-out loss before the training, if that was measured.
     """
@@ -174,3 +179,6 @@ def add_to_report(
         ("Training speed", "tokens per second", "tokens_per_second"),
     ):
         report.series(title, x_label="step", y_label=label, lines={label: points(key)})
+    for key in _custom_keys(records):
+        if line := points(key):
+            report.series(key, x_label="step", y_label=key.partition("/")[2], lines={key: line})

@@ -20,6 +20,7 @@ def step_fields(config: TrainerConfig, step: int, result: StepResult) -> dict[st
         "num_valid": result.num_valid,
     }
     fields |= {f"{part}_seconds": seconds for part, seconds in result.seconds.items()}
+    fields |= {f"loss/{name}": finite(value) for name, value in result.terms.items()}
     if loads := result.expert_loads:
         fields["expert_load_least"] = min(load["least"] for load in loads)
         fields["expert_load_most"] = max(load["most"] for load in loads)

@@ -1,6 +1,8 @@
 """The update of the weights.
 
-gradients ─▶ clipping ─▶ guard ─▶ optimizer (AdamW) or muon; its options: optimizer_config, rules, mup
+gradients ─▶ clipping ─▶ guard ─▶ an entry of table: optimizer (AdamW), muon or torch_optimizer
+
+Options: optimizer_config, rules, mup. A torch.optim class: class_options, probe, parameter_update.
 """
 
 __all__: list[str] = []

@@ -7,19 +7,19 @@ rows like AdamW's; only the orthogonalisation sees whole matrices, so the result
 """
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
 import torch
 from torch import Tensor
 
 from tokenmill.models.parameter_shapes import is_hidden_matrix
 from tokenmill.parallel.collectives import Group, gather_objects
-from tokenmill.parallel.data_parallel import GradientBuckets, ParameterRows
+from tokenmill.parallel.data_parallel import ParameterRows
 from tokenmill.parallel.whole_matrices import WholeMatrices
 from tokenmill.training.optimization.optimizer import AdamW, rule_for
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig, ParameterRule
 
-__all__ = ["Muon", "build_optimizer", "orthogonalise"]
+__all__ = ["Muon", "orthogonalise"]
 
 _A, _B, _C = 3.4445, -4.7750, 2.0315
 _NUM_ITERATIONS = 5
@@ -96,14 +96,6 @@ class Muon(AdamW):
         if self._config.muon_scaling == "original":
             return math.sqrt(max(1, num_rows / num_columns))
         return 0.2 * math.sqrt(max(num_rows, num_columns))
-
-
-def build_optimizer(chunks: Sequence[GradientBuckets], config: OptimizerConfig, everyone: Group) -> AdamW:
-    """The optimizer of a rank's chunks. A collective; raises ConfigError if no rule fits a parameter."""
-    rows = {name: each for buckets in chunks for name, each in buckets.rows.items()}
-    if config.kind == "muon":
-        return Muon(rows, config, everyone)
-    return AdamW(_values(rows), config, rule_names=_stored_names(rows))
 
 
 def _values(rows: Mapping[str, ParameterRows]) -> dict[str, Tensor]:

@@ -5,11 +5,15 @@ It knows no groups: what the rows are, and who gets them afterwards, is ``parall
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, Update, choose_update
+from tokenmill.parallel.collectives import Group
+from tokenmill.parallel.data_parallel import ParameterRows
+from tokenmill.parallel.layout import Placement
 from tokenmill.training.optimization.optimizer_config import (
     VECTORS_DO_NOT_DECAY,
     OptimizerConfig,
@@ -23,6 +27,15 @@ def rule_for(rules: Sequence[ParameterRule], name: str, num_dims: int) -> Parame
     """Return the first rule that fits a parameter; if none does, its default rule."""
     matrices, vectors = VECTORS_DO_NOT_DECAY
     return next((rule for rule in (*rules, matrices) if rule.fits(name, num_dims)), vectors)
+
+
+class PlacedState(NamedTuple):
+    """A tensor of an optimizer's state, with its name after ``optimizer.`` and its place in a checkpoint."""
+
+    name: str
+    values: Tensor
+    placement: Placement
+    replicas: Group
 
 
 class AdamW:
@@ -61,6 +74,12 @@ class AdamW:
             self._add_state(name, value.detach(), kinds=("mean", "square"))
             rule = rule_for(config.rules, self._rule_names.get(name, name), value.dim())
             self._groups[rule, value.device, value.dtype].append(name)
+
+    @staticmethod
+    def of_rows(rows: Mapping[str, ParameterRows], config: OptimizerConfig, _everyone: Group) -> "AdamW":
+        """Return AdamW for a rank's rows; this is its builder in the table of optimizers."""
+        rule_names = {name: each.stored_name for name, each in rows.items()}
+        return AdamW({name: each.values for name, each in rows.items()}, config, rule_names=rule_names)
 
     def assign_rules(self, choose: Callable[[str, int], ParameterRule]) -> None:
         """Replace the config's rules by those that ``choose`` returns for a name and a number of dims."""
@@ -131,6 +150,10 @@ class AdamW:
                 kinds["master"] = self._masters[name]
             result[name] = kinds
         return result
+
+    def placed_state(self) -> list[PlacedState]:
+        """Return the state that ``state`` leaves out, as it need not have the shape of the rows."""
+        return []
 
     def _shorten(self, names: Sequence[str]) -> None:
         """Round the masters of short parameters into their rows."""

@@ -1,14 +1,19 @@
 """Optimizer hyperparameters and per-parameter rules. Does not import torch."""
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 from tokenmill.errors import ConfigError
+from tokenmill.training.optimization.class_options import checked_options
 from tokenmill.training.schedules.lr import interpolate
-from tokenmill.values import added, check_range
+from tokenmill.values import added, check_range, nearest
 
 __all__ = ["OptimizerConfig", "ParameterRule"]
+
+_BUILT_IN = ("adamw", "muon")
+"""The keys of ``table.OPTIMIZERS``."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,14 +59,20 @@ VECTORS_DO_NOT_DECAY = (ParameterRule(min_dims=2), ParameterRule(weight_decay_fa
 
 @dataclass(frozen=True, kw_only=True)
 class OptimizerConfig:
-    """Hyperparameters of AdamW or Muon, the z-loss and gradient clipping.
+    """The optimizer and its hyperparameters, the z-loss and gradient clipping.
 
     Raises:
-        ConfigError: a value is out of range.
+        ConfigError: a value is out of range, or a class is missing or has other options.
     """
 
-    kind: Literal["adamw", "muon"] = added("adamw")
-    """muon: Muon for the matrices of the blocks, AdamW for embedding, output layer, routers and vectors."""
+    kind: str = added("adamw")
+    """adamw; muon: Muon for the matrices of the blocks, AdamW for embedding, output layer, routers and
+    vectors; or the dotted name of a ``torch.optim.Optimizer``, such as torch.optim.SGD or mine.optim.Lion."""
+    options: Mapping[str, Any] | None = added(None)
+    """Arguments of that class, which ``tokenmill fields CLASS`` lists. It gets ``lr`` and ``weight_decay``
+    at every step, and not ``beta1``, ``beta2`` or ``eps``, which are AdamW's."""
+    applies_to: Literal["all", "hidden_matrices"] = added("all")
+    """Parameters of that class. hidden_matrices: those that muon would take; the others get AdamW."""
     muon_momentum: float = added(0.95)
     """Decay rate of Muon's momentum."""
     muon_scaling: Literal["match_rms_adamw", "original"] = added("match_rms_adamw")
@@ -74,7 +85,8 @@ class OptimizerConfig:
     eps: float = 1e-8
     """Added to the square root of the second moment."""
     weight_decay: float = 0.1
-    """Decoupled weight decay per step, multiplied by the learning rate."""
+    """Decoupled weight decay per step, multiplied by the learning rate. A class gets it as its argument
+    ``weight_decay``, which in torch's SGD and Adam is an L2 penalty and needs a far smaller value."""
     last_weight_decay: float | None = None
     """Weight decay at the end of the run, reached linearly in consumed tokens; null keeps it constant."""
     z_loss: float = 0.0
@@ -96,3 +108,24 @@ class OptimizerConfig:
         check_range(self, "beta1", "beta2", "muon_momentum", at_least=0, below=1)
         check_range(self, "eps", "max_gradient_norm", above=0)
         check_range(self, "weight_decay", "last_weight_decay", "z_loss", at_least=0)
+        if "." in self.kind:
+            checked_options(self.kind, self.options or {})
+        elif self.kind not in _BUILT_IN:
+            raise ConfigError(
+                f"unknown optimizer {self.kind!r}",
+                where="kind",
+                expected=f"{', '.join(_BUILT_IN)}, or the dotted name of a class such as torch.optim.SGD",
+                fix=nearest(self.kind, _BUILT_IN),
+            )
+        elif self.options or self.applies_to != "all":
+            raise ConfigError(
+                f"{self.kind} takes neither options nor applies_to, which are for a class",
+                where="options" if self.options else "applies_to",
+                fix="set beta1, beta2, eps or muon_momentum beside kind, or name a class in kind",
+            )
+
+    def unused_options(self) -> list[str]:
+        """Return the options of AdamW and Muon that are set although a class updates in their place."""
+        names = ["muon_momentum", "muon_scaling"] if "." in self.kind else []
+        names += ["beta1", "beta2", "eps"] if names and self.applies_to == "all" else []
+        return [name for name in names if getattr(self, name) != getattr(OptimizerConfig, name)]

@@ -2,6 +2,7 @@
 
 import logging
 import math
+import pkgutil
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -13,16 +14,16 @@ from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.training.optimization.clipping import all_names, clip_scale, gradient_norm
 from tokenmill.training.optimization.guard import Guard, GuardConfig, Verdict
-from tokenmill.training.optimization.muon import build_optimizer
-from tokenmill.training.optimization.optimizer import rule_for
+from tokenmill.training.optimization.optimizer import AdamW, rule_for
 from tokenmill.training.optimization.optimizer_config import (
     VECTORS_DO_NOT_DECAY,
     OptimizerConfig,
     ParameterRule,
 )
 from tokenmill.training.optimization.rules import RuleMatcher
+from tokenmill.training.optimization.table import entry_of
 
-__all__ = ["CURRENT_RULES", "GuardedOptimizer"]
+__all__ = ["CURRENT_RULES", "GuardedOptimizer", "build_optimizer"]
 
 _log = logging.getLogger("tokenmill.training")
 
@@ -34,6 +35,13 @@ A checkpoint without it is of an earlier release, and its training keeps the rat
 """
 
 
+def build_optimizer(chunks: Sequence[GradientBuckets], config: OptimizerConfig, everyone: Group) -> AdamW:
+    """Return the optimizer of a rank's chunks. A collective; raises ConfigError if a class is unfit."""
+    rows = {name: each for buckets in chunks for name, each in buckets.rows.items()}
+    optimizer: AdamW = pkgutil.resolve_name(entry_of(config).builder)(rows, config, everyone)
+    return optimizer
+
+
 class GuardedOptimizer:
     """An optimizer that clips its gradients and takes only the steps that a guard allows.
 
@@ -41,14 +49,14 @@ class GuardedOptimizer:
 
     Args:
         chunks: gradient buckets of this rank's chunks of the model.
-        config: hyperparameters of AdamW or Muon, and the largest gradient norm.
+        config: the optimizer, and the largest gradient norm.
         guard: handling of non-finite steps, outliers and loss spikes.
         everyone: all ranks.
         model: the model, with whose names custom rules are matched and checked; None: they are not.
         mup: rules whose factors of learning rate and eps multiply those of custom rules.
 
     Attributes:
-        optimizer: AdamW or Muon, with its state.
+        optimizer: the one that the config names, with its state.
     """
 
     def __init__(

@@ -39,17 +39,17 @@ class CheckpointPlan:
         return seconds if math.isfinite(seconds) else None
 
 
-def checkpoint_bytes(num_parameters: int, dtype: str) -> int:
-    """Return the bytes of parameters with AdamW's two moments and, for bfloat16, master weights.
+def checkpoint_bytes(num_parameters: int, dtype: str, *, num_moments: int = 2) -> int:
+    """Return the bytes of parameters with the optimizer's moments and, for bfloat16, master weights.
 
-    Muon has one moment for most of them, so this is an upper bound for it.
+    Muon has one moment for most of them, so AdamW's two are an upper bound for it.
 
     >>> checkpoint_bytes(1000, "bfloat16"), checkpoint_bytes(1000, "float32")
     (14000, 12000)
     """
     own = _ITEM_BYTES[dtype]
     wide = max(own, _ITEM_BYTES["float32"])
-    return num_parameters * (own + 2 * wide + (wide if own < wide else 0))
+    return num_parameters * (own + num_moments * wide + (wide if own < wide else 0))
 
 
 def with_checkpoints(estimate: JobEstimate, plan: CheckpointPlan) -> JobEstimate:

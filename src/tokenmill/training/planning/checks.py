@@ -11,10 +11,13 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.continued import check_tensors, describe_changes, refuse_state_of_weights
 from tokenmill.models.origins import KnownModel, model_at, positions_warning, token_inputs
+from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
 from tokenmill.tokens.special import END_TOKEN
+from tokenmill.training.custom.interfaces import measure_losses
 from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY
+from tokenmill.training.optimization.table import check_optimizer
 from tokenmill.training.planning.refusal import layout_refusal
 from tokenmill.training.planning.sizing import INPUT as SIZE
 from tokenmill.training.planning.spec import resolve_spec
@@ -103,9 +106,13 @@ def check_training(
     if config.start == "state" and "checkpoint" in origins:
         _check_state(origins["checkpoint"], prefix)
     warnings = _check_tokenizer(config, found, start, request.job) if start else ()
+    warnings += check_optimizer(config.optimizer)
     if found:
         _check_vocabulary(config, found[0][1], start, prefix)
     if SIZE in origins and SIZE not in names:  # another job chooses model and batch
+        measure_losses(
+            config.losses, preset(config.preset, found[0][1].size if found else 256), cp=config.parallel.cp
+        )
         return Findings(warnings=warnings)
     spec = resolve_spec(config, request, tokenizer=found[0][1] if found else None)
     if start is not None and start.config is not None:

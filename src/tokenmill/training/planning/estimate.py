@@ -14,6 +14,7 @@ from tokenmill.executors.planning.estimate import (
     problem_text,
 )
 from tokenmill.executors.planning.hardware import Hardware
+from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning import sizing
 from tokenmill.training.planning.checkpoint_disk import CheckpointPlan, checkpoint_bytes, with_checkpoints
@@ -78,8 +79,9 @@ def estimate_training(
 
 def _checkpoint_plan(config: TrainerConfig, spec: TrainingSpec, step_seconds: float | None) -> CheckpointPlan:
     every = math.lcm(config.keep_checkpoints_every_steps, config.checkpoint_every_steps)
+    num_moments = entry_of(spec.optimizer).max_moments
     return CheckpointPlan(
-        num_bytes=checkpoint_bytes(spec.model.num_parameters, spec.dtype),
+        num_bytes=checkpoint_bytes(spec.model.num_parameters, spec.dtype, num_moments=num_moments),
         num_recent=config.keep_checkpoints + bool(config.guard.spike_factor),
         num_permanent=spec.num_steps // every - spec.first_step // every if every else 0,
         every_steps=config.checkpoint_every_steps,

@@ -17,6 +17,8 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import FORWARD, PipelineSchedule, make, stage_chunks, stages_of
+from tokenmill.training.custom.interfaces import NO_COPIES, LossCopies
+from tokenmill.training.optimization.table import OptimizerEntry, entry_of
 from tokenmill.training.parallel_config import ParallelConfig, ShardingKind
 from tokenmill.training.planning.activations import (
     HeadBytes,
@@ -30,6 +32,7 @@ from tokenmill.training.planning.model_states import (
     ModelStates,
     StateOptions,
     UnitBytes,
+    class_update_bytes,
     count_states,
     muon_update_bytes,
     unit_bytes,
@@ -56,8 +59,10 @@ class TrainingLayout:
     """Whether each rank has a GPU."""
     is_fused: bool = True
     """Whether Triton's kernels may run, which save fewer activations. They need a GPU, and no float64."""
-    optimizer: str = "adamw"
-    """As ``OptimizerConfig.kind``."""
+    optimizer: OptimizerEntry | str = "adamw"
+    """Its entry in the table of optimizers, or its kind."""
+    loss_copies: LossCopies = NO_COPIES
+    """What custom losses keep for the backward pass."""
 
     @functools.cached_property
     def mesh(self) -> Mesh:
@@ -111,20 +116,26 @@ class TrainingLayout:
 
     def count_states(self, chunks: Iterable[Chunk], sharding: ShardingKind) -> ModelStates:
         """Return the bytes of the model states of some chunks, if they are sharded in this way."""
-        options = StateOptions(
-            dtype=self.dtype,
-            sharding=sharding,
-            group_size=self.parallel.shard_group_size,
-            optimizer=self.optimizer,
-        )
+        options = self._state_options(sharding)
         parts = (count_states(self.model, chunk, self.mesh, options) for chunk in chunks)
         return sum(parts, ModelStates(parameters=0, gradients=0, optimizer=0))
 
-    def muon_bytes(self, rank: int) -> int:
-        """Return the bytes of Muon's temporaries on a pipeline rank; 0 with another optimizer."""
-        if self.optimizer != "muon":
-            return 0
-        return max(muon_update_bytes(self.model, chunk, self.mesh, self.dtype) for chunk in self.chunks(rank))
+    def _state_options(self, sharding: ShardingKind) -> StateOptions:
+        group_size = self.parallel.shard_group_size
+        return StateOptions(
+            dtype=self.dtype, sharding=sharding, group_size=group_size, optimizer=self.optimizer
+        )
+
+    def update_bytes(self, rank: int) -> int:
+        """Return the bytes of the optimizer's temporaries on a pipeline rank; 0 for AdamW."""
+        entry = entry_of(self.optimizer)
+        chunks = self.chunks(rank)
+        if entry.is_custom:
+            options = self._state_options(self.sharding)
+            return max(class_update_bytes(self.model, chunk, self.mesh, options, entry) for chunk in chunks)
+        if entry.needs_whole:
+            return max(muon_update_bytes(self.model, chunk, self.mesh, self.dtype) for chunk in chunks)
+        return 0
 
     @functools.cached_property
     def _all_chunks(self) -> tuple[Chunk, ...]:
@@ -220,8 +231,10 @@ def _stage(layout: TrainingLayout, rank: int) -> StageMemory:
         for phase in _transient_bytes(layout, sizes, held, kind, chunk)
     ]
     gathered = states["parameters"] // (layout.mesh.dp * layout.mesh.cp)
-    update = layout.muon_bytes(rank)
-    if not layout.is_gpu:  # AdamW's temporary is as large as one of its two or three states
+    update = layout.update_bytes(rank)
+    entry = entry_of(layout.optimizer)
+    has_adamw = entry.hidden_only or not entry.is_custom
+    if has_adamw and not layout.is_gpu:  # AdamW's temporary is as large as one of its two or three states
         update = max(update, states["optimizer"] // (3 if bytes_of(layout.dtype) < 4 else 2))
     candidates.append(dict.fromkeys(_TRANSIENT, 0) | {"messages": gathered, "working": update})
     peak = max(candidates, key=lambda values: sum(values.values()))
@@ -295,8 +308,23 @@ def _chunk_bytes(layout: TrainingLayout, chunk: Chunk) -> _ChunkBytes:
         kept=kept + table_bytes(model, load),
         recomputed=max((block.again for block in blocks.values()), default=0),
         working=max((working_bytes(model, layer, load) for layer in kinds.values()), default=0),
-        head=head_bytes(model, load) if chunk.has_head else HeadBytes(kept=0, forward=0, backward=0),
+        head=_head_bytes(layout) if chunk.has_head else HeadBytes(kept=0, forward=0, backward=0),
         units=layout.units(chunk),
+    )
+
+
+def _head_bytes(layout: TrainingLayout) -> HeadBytes:
+    """Return the bytes of the cross-entropy and of custom losses, which get all logits at once."""
+    load = layout.load
+    own = head_bytes(layout.model, load)
+    logits = load.tokens * layout.model.vocab_size * load.exact
+    hidden = load.tokens * layout.model.hidden_size * load.exact
+    copies = layout.loss_copies
+    passing = 2 * logits if copies.logits else 0  # an operation's input and output, or their gradients
+    return HeadBytes(
+        kept=own.kept + round(copies.logits * logits + copies.hidden * hidden),
+        forward=max(own.forward, passing),
+        backward=max(own.backward, passing),
     )
 
 

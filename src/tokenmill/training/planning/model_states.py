@@ -2,7 +2,7 @@
 
 parameters   elements · bytes of the dtype; a few are kept in float32 (``exact``)
 gradients    at least float32, in buckets [part][row]; with ZeRO-1 also the rank's reduced shard
-optimizer    two moments in at least float32 (one for Muon's matrices), and master weights for narrower
+optimizer    its state in at least float32 (two moments for AdamW), and master weights for narrower
              dtypes; with ZeRO-1 only for the rank's rows
 
 With sharded gradients (ZeRO-2) a rank has only its rows of them, and with sharded parameters (ZeRO-3) of
@@ -19,6 +19,7 @@ from tokenmill.models.parameter_shapes import ParameterShard, block_pieces, end_
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import MAX_ROUND_VALUES, Chunk, RankOf, Shape, divide
+from tokenmill.training.optimization.table import OptimizerEntry, entry_of
 from tokenmill.training.parallel_config import ShardingKind
 
 __all__ = ["ModelStates", "UnitBytes"]
@@ -26,6 +27,10 @@ __all__ = ["ModelStates", "UnitBytes"]
 _MUON_COPIES = 5
 """Tensors of a round's size that Muon may hold at once: the gathered matrices, and of one of them the old and
 the new iterate, its Gram matrix and the polynomial of that."""
+_EXCHANGE_COPIES = 4
+"""The same for a class that needs whole parameters: weights, gradients, and what is sent and received."""
+_STEP_COPIES = 2
+"""Temporaries of a parameter's size in the step of a class; torch's Adam has two."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,8 +65,8 @@ class StateOptions:
     """Ranks that shard a state; 0: all data parallel ones."""
     data_rank: int = 0
     """The rank whose shard is counted; the first has the largest."""
-    optimizer: str = "adamw"
-    """As ``OptimizerConfig.kind``."""
+    optimizer: OptimizerEntry | str = "adamw"
+    """Its entry in the table of optimizers, or its kind."""
 
 
 def chunk_states(
@@ -122,6 +127,30 @@ def muon_update_bytes(config: TransformerConfig, chunk: Chunk, mesh: Mesh, dtype
     largest = mesh.tp * max((math.prod(piece.shape[-2:]) for piece, _ in matrices), default=0)
     total = mesh.tp * sum(count * piece.size for piece, count in matrices)
     return _MUON_COPIES * bytes_of(dtype) * min(total, max(largest, MAX_ROUND_VALUES))
+
+
+def class_update_bytes(
+    config: TransformerConfig, chunk: Chunk, mesh: Mesh, options: StateOptions, entry: OptimizerEntry
+) -> int:
+    """Return about the bytes of the temporaries with which a ``torch.optim`` class updates a chunk."""
+    ends = end_pieces(config, tp=mesh.tp, has_embedding=chunk.has_embedding, has_head=chunk.has_head)
+    pieces = [
+        (piece, count)
+        for pieces, count in ((tuple(ends), 1), *_blocks(config, chunk, mesh))
+        for piece in pieces
+        if entry.updates(piece.name, piece.shape)
+    ]
+    exact = exact_bytes(options.dtype)
+    parts = 1 if options.sharding == "none" else options.group_size or mesh.dp * mesh.cp
+    if not entry.needs_whole:
+        return _STEP_COPIES * exact * max((piece.size for piece, _ in pieces), default=0) // parts
+    sizes = (math.prod(piece.shape[-2:]) if piece.is_expert else piece.size for piece, _ in pieces)
+    largest = mesh.tp * max(sizes, default=0)
+    share = sum(count * piece.size for piece, count in pieces) // parts
+    in_round = max(largest, min(share, MAX_ROUND_VALUES))
+    # Parameters are not divided, so a rank has more than its share of the state if one is larger than that.
+    excess = entry.max_moments * max(0, largest - share)
+    return exact * (_EXCHANGE_COPIES * in_round + _STEP_COPIES * largest + excess)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -209,9 +238,9 @@ def _count_pieces(
         if has_embedding and piece.is_tied and sharding != "parameters":
             continue
         parameters += (largest if sharding == "parameters" else piece.size) * size
-        num_moments = 1 if options.optimizer == "muon" and is_hidden_matrix(piece.name, piece.shape) else 2
+        state = entry_of(options.optimizer).state_values(piece.name, piece.shape, is_expert=piece.is_expert)
         num_masters = 1 if size < exact else 0
-        optimizer += local * exact * (num_moments + num_masters)
+        optimizer += exact * (state * local // piece.size + local * num_masters)
     return ModelStates(parameters=parameters, gradients=gradients, optimizer=optimizer)
 
 

@@ -11,6 +11,8 @@ from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, shards_at
 from tokenmill.tokens.shards import read_vocab_size
+from tokenmill.training.custom.interfaces import NO_COPIES, LossCopies, measure_losses
+from tokenmill.training.optimization.table import OptimizerEntry, entry_of
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning.memory import TrainingLayout
 from tokenmill.training.schedules.batch import BatchSchedule
@@ -41,8 +43,10 @@ class TrainingSpec:
     """Steps that are done in the checkpoint whose state the training continues."""
     triton: bool = True
     """As ``TrainerConfig.triton``."""
-    optimizer: str = "adamw"
-    """As ``OptimizerConfig.kind``."""
+    optimizer: OptimizerEntry | str = "adamw"
+    """Its entry in the table of optimizers, or its kind."""
+    loss_copies: LossCopies = NO_COPIES
+    """What custom losses keep for the backward pass."""
 
     def layout(self, world_size: int, *, is_gpu: bool) -> TrainingLayout:
         """Return the training on so many ranks, at the last batch size of its schedule."""
@@ -57,6 +61,7 @@ class TrainingSpec:
             is_gpu=is_gpu,
             is_fused=self.triton,
             optimizer=self.optimizer,
+            loss_copies=self.loss_copies,
         )
 
 
@@ -166,5 +171,6 @@ def build_spec(config: TrainingConfig, model: TransformerConfig, *, is_gpu: bool
         num_threads=config.num_threads,
     )
     if isinstance(config, TrainerConfig):  # a custom trainer's config need not have these fields
-        return replace(spec, triton=config.triton, optimizer=config.optimizer.kind)
+        copies = measure_losses(config.losses, model, cp=config.parallel.cp)
+        return replace(spec, triton=config.triton, optimizer=entry_of(config.optimizer), loss_copies=copies)
     return spec

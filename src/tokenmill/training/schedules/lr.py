@@ -8,14 +8,36 @@ Counting tokens instead of steps makes a schedule independent of batch size and 
 
 import math
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Annotated, Literal, Protocol
 
+from tokenmill.custom import Interface, blaming, name_of, source_of
 from tokenmill.errors import ConfigError
-from tokenmill.values import check_range
+from tokenmill.values import ByName, check_range
 
-__all__ = ["LearningRateSchedule", "ScheduleConfig", "Shape", "interpolate", "learning_rate"]
+__all__ = [
+    "CustomShape",
+    "Decay",
+    "LearningRateSchedule",
+    "ScheduleConfig",
+    "Shape",
+    "interpolate",
+    "learning_rate",
+]
 
 Shape = Literal["cosine", "linear", "wsd", "constant"]
+_NUM_TRIED = 100
+"""Points at which a custom shape is tried before a training."""
+
+
+class Decay(Protocol):
+    """A custom shape of the rate after the warm-up: a frozen dataclass, whose fields are its options."""
+
+    def factor(self, done: float, warmup: float) -> float:
+        """Return the rate as a multiple of the peak; ``warmup`` ≤ ``done`` ≤ 1 are shares of the run."""
+
+
+DECAY = Interface(what="schedule", method="factor", parameters=("done", "warmup"))
+CustomShape = Annotated[Decay, ByName(DECAY.find)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,8 +48,8 @@ class LearningRateSchedule:
         ConfigError: a value is out of range for the run.
     """
 
-    shape: Shape
-    """cosine (arXiv:1608.03983), linear, wsd: warm-up, stable, decay (arXiv:2404.06395), or constant."""
+    shape: Shape | Decay
+    """cosine (arXiv:1608.03983), linear, wsd: warm-up, stable, decay (arXiv:2404.06395), constant, or custom."""
     peak: float
     """Rate after the warm-up."""
     warmup_tokens: int
@@ -35,7 +57,7 @@ class LearningRateSchedule:
     total_tokens: int
     """Tokens of the whole run."""
     min_ratio: float = 0.1
-    """Final rate as a fraction of the peak; ignored by a constant schedule."""
+    """Final rate as a fraction of the peak; ignored by a constant or custom schedule."""
     decay_fraction: float = 0.2
     """Final fraction of the run in which wsd decays."""
     decay_shape: Literal["linear", "sqrt"] = "sqrt"
@@ -52,6 +74,9 @@ class LearningRateSchedule:
                 expected=f"a value that fits total_tokens={self.total_tokens}",
                 got=str(self.warmup_tokens),
             )
+        if not isinstance(self.shape, str):
+            for point in range(1, _NUM_TRIED + 1):
+                learning_rate(self, math.ceil(self.total_tokens * point / _NUM_TRIED))
 
     @property
     def decay_start(self) -> int:
@@ -78,7 +103,7 @@ class LearningRateSchedule:
         if self.shape != "wsd" or not self.warmup_tokens <= start_tokens <= self.decay_start:
             raise ConfigError(
                 "a cool-down begins in the stable part of a wsd schedule",
-                where=self.shape,
+                where=str(self.shape),
                 expected=f"a checkpoint between {self.warmup_tokens} and {self.decay_start} tokens",
                 got=f"{start_tokens} tokens",
                 fix="branch from a checkpoint of the stable part",
@@ -93,14 +118,14 @@ class LearningRateSchedule:
 class ScheduleConfig:
     """Learning rate schedule, in steps."""
 
-    shape: Shape = "cosine"
-    """cosine, linear, wsd or constant."""
+    shape: Shape | CustomShape = "cosine"
+    """cosine, linear, wsd, constant, or a class as in ``{kind: mine.rates.InverseSqrt, OPTION: VALUE}``."""
     peak_learning_rate: float = 1e-3
     """Rate after the warm-up."""
     warmup_steps: int = 10
     """Steps of linear warm-up."""
     min_ratio: float = 0.1
-    """Final rate as a fraction of the peak."""
+    """Final rate as a fraction of the peak, of cosine, linear and wsd."""
     decay_fraction: float = 0.2
     """Final fraction of the run in which wsd decays."""
     decay_steps: int = 0
@@ -128,6 +153,9 @@ def learning_rate(schedule: LearningRateSchedule, consumed_tokens: int) -> float
 
 
 def _ratio(schedule: LearningRateSchedule, tokens: int) -> float:
+    if not isinstance(schedule.shape, str):
+        total = schedule.total_tokens
+        return _custom_ratio(schedule.shape, tokens / total, schedule.warmup_tokens / total)
     if schedule.shape == "constant":
         return 1.0
     start = schedule.decay_start
@@ -140,3 +168,17 @@ def _ratio(schedule: LearningRateSchedule, tokens: int) -> float:
     else:
         left = 1 - done
     return schedule.min_ratio + (1 - schedule.min_ratio) * left
+
+
+def _custom_ratio(shape: Decay, done: float, warmup: float) -> float:
+    during = f"done={done:.6g}, warmup={warmup:.6g}"
+    with blaming(shape, during, ConfigError):
+        first, second = (float(shape.factor(done, warmup)) for _ in range(2))
+    if not 0 <= first < math.inf or first != second:
+        raise ConfigError(
+            f"{name_of(shape)} does not give a factor of the learning rate",
+            where=f"{source_of(shape.factor)}, {during}",
+            expected="a finite number of 0 or more, which depends on the arguments and options alone",
+            got=str(first) if first == second or math.isnan(first) else f"{first}, and then {second}",
+        )
+    return first

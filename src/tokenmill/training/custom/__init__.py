@@ -1,0 +1,6 @@
+"""Users' losses and callbacks in a pretraining.
+
+recipe ─▶ interfaces (no torch) ─▶ losses, in the last pipeline stage ─▶ update ─▶ callbacks, on every rank
+"""
+
+__all__: list[str] = []

@@ -1,0 +1,70 @@
+"""What a custom loss or callback must be, and how a recipe names it. Does not import torch."""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, NamedTuple, Protocol
+
+from tokenmill.custom import Interface
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.values import ByName
+
+__all__ = ["Callback", "CustomCallback", "CustomLoss", "Loss"]
+
+LOSS = Interface(what="loss", method="loss", parameters=("outputs",))
+CALLBACK = Interface(what="callback", method="after_step", parameters=("step", "state"))
+
+
+class Loss(Protocol):
+    """A term of the training loss: a frozen dataclass, whose fields are its options."""
+
+    def loss(self, outputs: Any) -> Any:
+        """Return a tensor [B, S] with the loss at each position of ``losses.Outputs``.
+
+        The trainer takes its mean over the valid labels of the whole step.
+        """
+
+
+class Callback(Protocol):
+    """Code that every rank runs after every step: a frozen dataclass, whose fields are its options."""
+
+    def after_step(self, step: Any, state: dict[str, Any]) -> Mapping[str, float] | None:
+        """Return metrics of a ``callbacks.Step``; if there are any, the step is logged.
+
+        ``state`` is empty at first. What is put there must be JSON and equal on all ranks, and is saved with
+        every checkpoint.
+        """
+
+
+CustomLoss = Annotated[Loss, ByName(LOSS.find)]
+CustomCallback = Annotated[Callback, ByName(CALLBACK.find)]
+
+
+class LossCopies(NamedTuple):
+    """The tensors that losses keep for the backward pass, as multiples of the logits and hidden states."""
+
+    logits: float
+    hidden: float
+
+
+NO_COPIES = LossCopies(0.0, 0.0)
+
+
+def measure_losses(losses: Sequence[Loss], model: TransformerConfig, *, cp: int) -> LossCopies:
+    """Try losses on a few random tokens; raises ConfigError if one fails, or cannot have ``cp`` ranks."""
+    if not losses:
+        return NO_COPIES
+    from tokenmill.training.custom.losses import probe_loss  # deferred: it imports torch
+
+    copies = [probe_loss(loss, model, cp=cp) for loss in losses]
+    return LossCopies(sum(each.logits for each in copies), sum(each.hidden for each in copies))
+
+
+def metric_names(customs: Sequence[object]) -> list[str]:
+    """Return the class name of each object; the second of one class is NAME2."""
+    counts: Counter[str] = Counter()
+    names = []
+    for custom in customs:
+        name = type(custom).__name__
+        counts[name] += 1
+        names.append(name if counts[name] == 1 else f"{name}{counts[name]}")
+    return names

@@ -1,0 +1,190 @@
+"""Custom losses beside the cross-entropy, or in its place.
+
+    B  sequences of a microbatch     S  positions on this rank     H  hidden size     V  vocabulary
+
+A loss returns a number for each position. The trainer masks, sums and divides these as it does the
+cross-entropy, so the gradient is the same in every layout.
+"""
+
+import functools
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from tokenmill.custom import blaming, name_of, source_of
+from tokenmill.errors import ConfigError
+from tokenmill.kernels.cross_entropy import IGNORED
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.autograd_collectives import gather_seq
+from tokenmill.parallel.parts import RankOf, vocabulary_part
+from tokenmill.parallel.tensor_parallel import enter
+from tokenmill.training.custom.interfaces import Loss, LossCopies, metric_names
+from tokenmill.training.loader import Batch
+
+__all__ = ["Objective", "Outputs"]
+
+_PROBE_SHAPE = (2, 6)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outputs:
+    """The model's outputs for a microbatch, in at least float32, and whole under tensor parallelism."""
+
+    hidden: Tensor
+    """[B, S, H]: the input of the output layer."""
+    inputs: Tensor
+    """[B, S]: the tokens."""
+    labels: Tensor
+    """[B, S]: the next tokens; 0 where they are not valid."""
+    is_valid: Tensor
+    """[B, S]: the positions that count. The trainer drops the loss of the others."""
+    step: int
+    """Number of the step, from 1."""
+    compute_logits: Callable[[], Tensor] = field(repr=False)
+
+    @functools.cached_property
+    def logits(self) -> Tensor:
+        """[B, S, V]; they take memory and time only if a loss reads them."""
+        return self.compute_logits()
+
+
+class Objective:
+    """The weighted cross-entropy plus custom losses.
+
+    Attributes:
+        names: of the terms, the cross-entropy first.
+        totals: the sum of each term over this rank's microbatches of the step, in float64.
+    """
+
+    def __init__(self, losses: Sequence[Loss], cross_entropy_weight: float, device: torch.device) -> None:
+        self._losses = losses
+        self._weight = cross_entropy_weight
+        self._step = 0
+        self.names = ["cross_entropy", *metric_names(losses)]
+        self.totals = torch.zeros(len(self.names), dtype=torch.float64, device=device)
+
+    def start_step(self, step: int) -> None:
+        """Set the totals to zero."""
+        self._step = step
+        self.totals.zero_()
+
+    def __call__(self, chunk: Transformer, hidden: Tensor, batch: Batch, *, z_loss: float) -> Tensor:
+        """Return the summed loss of a microbatch, equal on all tensor parallel ranks.
+
+        Raises:
+            ConfigError: a loss returned something other than a number for each position.
+            TokenmillError: its code raised an error.
+        """
+        layout = chunk.layout
+        with torch.set_grad_enabled(self._weight != 0):  # without a weight it is only logged
+            cross_entropy = chunk.loss(hidden, batch.labels, z_loss=z_loss)
+        hidden_bsh = enter(hidden, layout)
+        outputs = Outputs(
+            hidden=_exact(hidden_bsh),
+            inputs=batch.inputs,
+            labels=batch.labels.where(batch.labels != IGNORED, 0),
+            is_valid=batch.labels != IGNORED,
+            step=self._step,
+            compute_logits=lambda: _exact(_whole_logits(chunk, hidden_bsh)),
+        )
+        during = f"step {self._step} on rank {layout.everyone.rank}"
+        terms = [_call(loss, outputs, during).where(outputs.is_valid, 0).sum() for loss in self._losses]
+        if layout.tp.rank == 0:
+            self.totals += torch.stack([term.detach().double() for term in (cross_entropy, *terms)])
+        added = sum(terms, cross_entropy.new_zeros(()))
+        # Every tensor parallel rank computes all of it, and the backward pass adds up their gradients.
+        shared = added.detach() + (added - added.detach()) / layout.tp.size
+        return self._weight * cross_entropy + shared
+
+
+def _exact(values: Tensor) -> Tensor:
+    return values.to(torch.promote_types(values.dtype, torch.float32))
+
+
+def _whole_logits(chunk: Transformer, hidden_bsh: Tensor) -> Tensor:
+    local, tp = chunk.logits(hidden_bsh), chunk.layout.tp
+    if tp.size == 1:
+        return local
+    parts = [vocabulary_part(chunk.config.vocab_size, RankOf(tp.size, rank)) for rank in range(tp.size)]
+    sizes = [part.end - part.start for part in parts]
+    padded = gather_seq(functional.pad(local, (0, max(sizes) - local.shape[2])), tp, dim=2)
+    pieces = zip(padded.chunk(tp.size, dim=2), sizes, strict=True)
+    return torch.cat([piece[..., :size] for piece, size in pieces], dim=2)
+
+
+def _call(loss: Loss, outputs: Outputs, during: str, *, is_trial: bool = False) -> Tensor:
+    with blaming(loss, during, ConfigError) if is_trial else blaming(loss, during):
+        result = loss.loss(outputs)
+    if not (isinstance(result, Tensor) and result.shape == outputs.labels.shape):
+        raise ConfigError(
+            f"{name_of(loss)} does not return a loss for each position",
+            where=f"{source_of(loss.loss)}, {during}",
+            expected=f"a tensor {list(outputs.labels.shape)}, like outputs.labels",
+            got=f"a tensor {list(result.shape)}" if isinstance(result, Tensor) else repr(result)[:100],
+            fix="take no mean or sum over positions: the trainer does, over all ranks",
+        )
+    return result
+
+
+def probe_loss(loss: Loss, model: TransformerConfig, *, cp: int) -> LossCopies:
+    """Try a loss on a few random tokens, and return what it keeps for the backward pass.
+
+    Raises:
+        ConfigError: it fails, has a wrong shape, no gradient or state; or ``cp`` would change its result.
+    """
+    during = "in a trial on random tokens"
+    attributes = repr(vars(loss))
+    kept: dict[int, Tensor] = {}
+
+    def keep(tensor: Tensor) -> Tensor:
+        return kept.setdefault(tensor.untyped_storage().data_ptr(), tensor.detach()).new_empty(0)
+
+    def refuse(what: str, fix: str) -> ConfigError:
+        return ConfigError(f"{name_of(loss)} {what}", where=source_of(loss.loss), fix=fix)
+
+    with torch.random.fork_rng([]), torch.enable_grad():
+        with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
+            first = _call(loss, _random_outputs(model), during, is_trial=True)
+        second = _call(loss, _random_outputs(model), during, is_trial=True)
+        part = _call(loss, _random_outputs(model, slice(3, None)), during, is_trial=True) if cp > 1 else None
+    if not first.requires_grad:
+        raise refuse("has no gradient", "compute it from outputs.logits or outputs.hidden, without detach()")
+    if repr(vars(loss)) != attributes or not torch.allclose(first, second, rtol=0, atol=0, equal_nan=True):
+        raise refuse(
+            "keeps state or draws random numbers, which a checkpoint would lose",
+            "let it depend on its options and outputs alone; outputs.step can seed a torch.Generator",
+        )
+    if part is not None and not torch.allclose(first[:, 3:], part, rtol=1e-4, atol=1e-6, equal_nan=True):
+        raise refuse(
+            "combines several positions, but context parallelism gives a rank only some",
+            "--set jobs.JOB.config.parallel.cp=1",
+        )
+    token_bytes = first.numel() * torch.float32.itemsize
+    sizes = [
+        (each.shape[-1:] == (model.vocab_size,), each.untyped_storage().nbytes()) for each in kept.values()
+    ]
+    return LossCopies(
+        logits=sum(size for is_logits, size in sizes if is_logits) / token_bytes / model.vocab_size,
+        hidden=sum(size for is_logits, size in sizes if not is_logits) / token_bytes / model.hidden_size,
+    )
+
+
+def _random_outputs(model: TransformerConfig, positions: slice = slice(None)) -> Outputs:
+    seeded = torch.Generator().manual_seed(0)
+    inputs, labels = torch.randint(model.vocab_size, (2, *_PROBE_SHAPE), generator=seeded)[:, :, positions]
+    hidden, logits = (
+        torch.randn(*_PROBE_SHAPE, size, generator=seeded)[:, positions].contiguous().requires_grad_()
+        for size in (model.hidden_size, model.vocab_size)
+    )
+    return Outputs(
+        hidden=hidden,
+        inputs=inputs.contiguous(),
+        labels=labels.contiguous(),
+        is_valid=torch.ones_like(labels, dtype=torch.bool),
+        step=1,
+        compute_logits=lambda: logits,
+    )

@@ -1,0 +1,95 @@
+"""The options of a ``torch.optim.Optimizer`` class: the arguments of its constructor, with their types."""
+
+import contextlib
+import functools
+import inspect
+import typing
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from tokenmill.custom import import_custom, name_of, source_of
+from tokenmill.errors import ConfigError
+from tokenmill.values import Place, check_value, unknown
+
+__all__ = ["SCHEDULED", "Option", "checked_options", "find_optimizer", "is_optimizer", "options_of"]
+
+SCHEDULED = {"lr": "schedule.peak_learning_rate", "weight_decay": "optimizer.weight_decay"}
+"""Arguments that the trainer sets at every step, and the options of a pretraining that give them."""
+_BASE = "torch.optim.optimizer.Optimizer"
+"""Compared by name, so that this module needs no torch."""
+
+
+class Option(NamedTuple):
+    """An argument of a constructor."""
+
+    hint: Any
+    default: Any
+    """``inspect.Parameter.empty`` if it must be given."""
+
+
+def is_optimizer(cls: type[Any]) -> bool:
+    """Return whether a class is a ``torch.optim.Optimizer``."""
+    return _BASE in map(name_of, cls.__mro__)
+
+
+def find_optimizer(name: str) -> type[Any]:
+    """Import an optimizer's class; raises ConfigError if it is missing or is no optimizer."""
+    cls: type[Any] = import_custom(name, "class", "kind", is_block=False)
+    if not is_optimizer(cls):
+        raise ConfigError(
+            f"{name} is not an optimizer",
+            where=f"kind, {source_of(cls)}",
+            fix=f"write class {cls.__name__}(torch.optim.Optimizer)",
+        )
+    return cls
+
+
+@functools.cache
+def options_of(cls: type[Any]) -> Mapping[str, Option]:
+    """Return the arguments of a constructor after the parameters; with ``**kwargs``, its parent's too."""
+    options: dict[str, Option] = {}
+    for owner in cls.__mro__:
+        if name_of(owner) == _BASE:
+            break
+        if (constructor := vars(owner).get("__init__")) is None:
+            continue
+        hints = {}
+        with contextlib.suppress(NameError):  # some are imported only for type checkers
+            hints = typing.get_type_hints(constructor)
+        arguments = list(inspect.signature(constructor).parameters.values())
+        for each in arguments[2:]:
+            if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
+                hint = hints.get(each.name) or _type_of(each.default)
+                options.setdefault(each.name, Option(hint, each.default))
+        if arguments[-1].kind != inspect.Parameter.VAR_KEYWORD:
+            break
+    return options
+
+
+def _type_of(default: Any) -> Any:
+    """Return the type of an argument without an annotation; ``momentum=0`` takes 0.9 as well."""
+    if type(default) is int:
+        return int | float
+    if type(default) is tuple:
+        return tuple[Any, ...]
+    return type(default) if type(default) in (bool, float, str) else Any
+
+
+def checked_options(name: str, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a recipe's options of an optimizer as its constructor takes them.
+
+    Raises:
+        ConfigError: the class is missing; an option is unknown, missing, or of another type.
+    """
+    known = {key: each for key, each in options_of(find_optimizer(name)).items() if key not in SCHEDULED}
+    for key in given:
+        if key in SCHEDULED:
+            fix = f"set {SCHEDULED[key]}" + (", or learning_rate in an alignment job" if key == "lr" else "")
+            raise ConfigError(f"the trainer sets {key} at every step", where=f"options.{key}", fix=fix)
+        if key not in known:
+            raise unknown(f"option of {name}", key, known, f"options.{key}")
+    for key, option in known.items():
+        if option.default is inspect.Parameter.empty and key not in given:
+            raise ConfigError(f"the option {key!r} of {name} is missing", where="options")
+    place = Place(name, ("options",))
+    return {key: check_value(known[key].hint, value, place.at(key)) for key, value in given.items()}

@@ -1,0 +1,137 @@
+"""Any ``torch.optim.Optimizer`` class, with the result that it has on one process, in every layout.
+
+    elementwise   each rank updates its own rows, and keeps their state
+    any other     weights and gradient ──▶ the parameter's one rank, which keeps its state ──▶ new weights
+
+Master weights stay divided by rows in both cases.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+
+import torch
+from torch import Tensor
+
+from tokenmill.custom import blaming
+from tokenmill.parallel.collectives import Group, alone, gather_objects
+from tokenmill.parallel.data_parallel import ParameterRows
+from tokenmill.parallel.layout import Placement
+from tokenmill.parallel.whole_matrices import WholeParameter, WholeParameters
+from tokenmill.training.optimization.class_options import find_optimizer
+from tokenmill.training.optimization.optimizer import AdamW, PlacedState, rule_for
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig, ParameterRule
+from tokenmill.training.optimization.parameter_update import ParameterUpdate
+from tokenmill.training.optimization.table import PROBE_SHAPES, entry_of
+
+__all__ = ["TorchOptimizer"]
+
+
+class TorchOptimizer(AdamW):
+    """The class that a config names, and AdamW for what that leaves. Making it and ``step`` are collectives.
+
+    Raises:
+        ConfigError: the class is missing, fails its trial, or changes the form of its state.
+        TokenmillError: its code raised an error.
+    """
+
+    def __init__(self, rows: Mapping[str, ParameterRows], config: OptimizerConfig, everyone: Group) -> None:
+        entry = entry_of(config)
+        self._class = find_optimizer(config.kind)
+        self._everyone = everyone
+        self._rows = {
+            name: each for name, each in rows.items() if entry.updates(each.stored_name, each.placement.shape)
+        }
+        others = {name: each for name, each in rows.items() if name not in self._rows}
+        rule_names = {name: each.stored_name for name, each in others.items()}
+        super().__init__({name: each.values for name, each in others.items()}, config, rule_names=rule_names)
+        for name, each in self._rows.items():
+            self._add_state(name, each.values.detach(), kinds=())
+        self._rules = self._choose_rules(lambda name, num_dims: rule_for(config.rules, name, num_dims))
+        self._whole = WholeParameters(self._rows, everyone) if entry.needs_whole else None
+        # all ranks must send one dtype, also those without such parameters
+        dtypes = gather_objects({self._masters[name].dtype for name in self._rows}, everyone)
+        self._dtype = max(set().union(*dtypes), key=lambda dtype: dtype.itemsize, default=torch.float32)
+        with blaming(self._class, f"before the first step, on rank {everyone.rank}"):
+            self._updates = {key: ParameterUpdate(config, like) for key, like in self._updated()}
+            # A rank may have a single row, by which state of that shape cannot be told from a counter.
+            trial = ParameterUpdate(config, torch.empty(PROBE_SHAPES[1], device=everyone.device))
+        self._of_rows = {kind for kind, tensor in trial.state.items() if tensor.shape == PROBE_SHAPES[1]}
+
+    def _updated(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield the key of each tensor that this rank updates, and a tensor like it."""
+        if self._whole is None:
+            yield from ((name, self._masters[name]) for name in self._rows if self._masters[name].numel())
+            return
+        for each in self._whole.own:
+            yield each.key, torch.empty(each.shape, dtype=self._dtype, device=self._everyone.device)
+
+    def _choose_rules(self, choose: Callable[[str, int], ParameterRule]) -> dict[str, ParameterRule]:
+        return {each.stored_name: choose(each.stored_name, each.values.dim()) for each in self._rows.values()}
+
+    def assign_rules(self, choose: Callable[[str, int], ParameterRule]) -> None:
+        """Replace the config's rules, as in ``AdamW.assign_rules``."""
+        super().assign_rules(choose)
+        self._rules = self._choose_rules(choose)
+
+    @torch.no_grad()
+    def step(
+        self,
+        gradients: Mapping[str, Tensor],
+        *,
+        learning_rate: float,
+        scale: float = 1.0,
+        weight_decay: float | None = None,
+    ) -> None:
+        """Change the rows; arguments as in ``AdamW.step``."""
+        super().step(gradients, learning_rate=learning_rate, scale=scale, weight_decay=weight_decay)
+        decay = self._config.weight_decay if weight_decay is None else weight_decay
+
+        def update(key: str, stored_name: str, values: Tensor, gradient: Tensor) -> None:
+            if (rule := self._rules[stored_name]).frozen:
+                return
+            during = f"update {self.num_updates} of {stored_name} on rank {self._everyone.rank}"
+            with blaming(self._class, during):
+                self._updates[key].step(
+                    values,
+                    gradient.mul_(scale),
+                    is_first=self.num_updates == 1,
+                    learning_rate=learning_rate * rule.learning_rate_factor,
+                    weight_decay=decay * rule.weight_decay_factor,
+                    eps_factor=rule.eps_factor,
+                )
+
+        if self._whole is None:
+            for name in self._updates:
+                update(name, self._rows[name].stored_name, self._masters[name], gradients[name])
+        else:
+            self._whole.update(
+                lambda each, values, gradient: update(each.key, each.name, values, gradient),
+                {name: self._masters[name].movedim(0, each.dim) for name, each in self._rows.items()},
+                {name: gradients[name].movedim(0, each.dim) for name, each in self._rows.items()},
+                self._dtype,
+            )
+        self._shorten(list(self._rows))
+
+    def placed_state(self) -> list[PlacedState]:
+        """Return the class's state on this rank."""
+        if self._whole is None:
+            return [state for name in self._updates for state in self._state_of_rows(name)]
+        return [state for each in self._whole.own for state in self._state_of_whole(each)]
+
+    def _state_of_rows(self, name: str) -> Iterator[PlacedState]:
+        rows = self._rows[name]
+        for kind, tensor in self._updates[name].state.items():
+            stored = f"state_{kind}.{rows.stored_name}"
+            if kind in self._of_rows:
+                yield PlacedState(stored, tensor.movedim(0, rows.dim), rows.placement, rows.replicas)
+            else:  # such as the step's number: all holders have the same, and that of the first rows saves it
+                is_first = rows.placement.is_owner and not any(rows.placement.offset)
+                yield PlacedState(stored, tensor, _whole(tensor, is_owner=is_first), rows.replicas)
+
+    def _state_of_whole(self, each: WholeParameter) -> Iterator[PlacedState]:
+        for kind, tensor in self._updates[each.key].state.items():
+            placement = _whole(tensor, is_owner=each.replica == 0)
+            yield PlacedState(f"state_{kind}.{each.key}", tensor, placement, alone(self._everyone.device))
+
+
+def _whole(tensor: Tensor, *, is_owner: bool) -> Placement:
+    return Placement(shape=tuple(tensor.shape), offset=(0,) * tensor.dim(), is_owner=is_owner)
