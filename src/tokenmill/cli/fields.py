@@ -40,7 +40,7 @@ def fields(
     *,
     output: Output,
 ) -> None:
-    """Show the options of a block, a class or a job, with types and defaults; without NAME list the blocks."""
+    """Show the options of a block, class or job, with types and defaults; without NAME list the blocks."""
     kinds = {_kind(cls): cls for cls in typing.get_args(BlockConfig)}
     if not name:
         blocks = {kind: _summary(BLOCKS[cls]) for kind, cls in sorted(kinds.items())}

@@ -168,12 +168,15 @@ class WholeParameters(WholeMatrices):
     Args:
         rows: name -> this rank's part of a parameter. A tied output layer follows the embedding.
         everyone: all ranks.
+        is_stack: whether the parameter with a stored name and a shape is a stack of experts' matrices.
 
     Attributes:
         own: the parameters of this rank.
     """
 
-    def __init__(self, rows: Mapping[str, ParameterRows], everyone: Group) -> None:
+    def __init__(
+        self, rows: Mapping[str, ParameterRows], everyone: Group, is_stack: Callable[[str, Shape], bool]
+    ) -> None:
         self._everyone = everyone
         own = [
             ((each.stored_name, each.replicas.rank), each.placement, _box(name, each, everyone.rank))
@@ -185,7 +188,7 @@ class WholeParameters(WholeMatrices):
         for key, placement, box in itertools.chain(*gather_objects(own, everyone)):
             holders[key].append(box)
             placements[key[0]] = placement
-        self._stacks = {name for name, each in placements.items() if each.is_expert and len(each.shape) == 3}
+        self._stacks = {name for name, each in placements.items() if is_stack(name, each.shape)}
         units = [
             unit
             for (name, replica), boxes in holders.items()

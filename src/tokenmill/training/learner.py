@@ -20,8 +20,8 @@ from tokenmill.parallel.collectives import World, all_reduce
 from tokenmill.parallel.data_parallel import finish_step
 from tokenmill.parallel.devices import choose_dtype
 from tokenmill.training.checkpointing.saving import LocalTensor, local_buffers, local_tensors
-from tokenmill.training.custom.interfaces import measure_losses
 from tokenmill.training.custom.losses import Objective
+from tokenmill.training.custom.trial import measure_losses
 from tokenmill.training.loader import Batch, Loader, Stream
 from tokenmill.training.monitoring.metrics import StepClock
 from tokenmill.training.optimization.guard import GuardConfig, Verdict

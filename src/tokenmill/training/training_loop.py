@@ -10,7 +10,6 @@ from typing import Any
 
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Checkpoint, State
-from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.object_store.names import FileRange
@@ -19,6 +18,7 @@ from tokenmill.parallel.devices import DTYPES
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.telemetry import NoTracker, Tracker
 from tokenmill.tokens.shards import TokenShard, TokenSource, open_shards
+from tokenmill.training.checkpointing.branch import check_branch
 from tokenmill.training.checkpointing.checkpointer import (
     Checkpointer,
     RunIdentity,
@@ -391,24 +391,7 @@ class _TrainingLoop:
     def _branch(self, opened: Checkpoint, held: Sequence[LocalTensor]) -> int:
         """Load the full state of another run and continue with the samples that it has not read."""
         done = opened.state.step
-        if done >= self._config.num_steps:
-            raise ConfigError(
-                "no steps are left: num_steps counts those of the checkpoint as well",
-                where=f"num_steps of job {self._task.job.name}",
-                expected=f"more than {done}, the steps of {opened.url}",
-                got=str(self._config.num_steps),
-                fix="for as many steps after it: "
-                f"--set jobs.JOB.config.num_steps={done + self._config.num_steps}",
-            )
-        kind = opened.state.extra.get("config", {}).get("optimizer", {}).get("kind", "adamw")
-        if kind != self._config.optimizer.kind:
-            raise ConfigError(
-                "the checkpoint has the state of another optimizer",
-                where=opened.url,
-                expected=self._config.optimizer.kind,
-                got=kind,
-                fix=f"--set jobs.JOB.config.optimizer.kind={kind}, or --set jobs.JOB.config.start=weights",
-            )
+        check_branch(opened, self._config, self._task.job.name)
         state = self._checkpointer.branch(opened, held)
         self._set_schedules(self._config.batches.after(step=done, consumed_tokens=state.consumed_tokens))
         if self._config.schedule.shape == "wsd":  # rejects a checkpoint in the decay phase

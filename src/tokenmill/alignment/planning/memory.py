@@ -22,7 +22,8 @@ from tokenmill.models.parameter_shapes import block_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import FORWARD
-from tokenmill.training.optimization.table import OptimizerEntry, entry_of
+from tokenmill.training.optimization.entry import OptimizerEntry
+from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import ParallelConfig, check
 from tokenmill.training.planning.activations import HeadBytes, block_bytes, table_bytes, working_bytes
 from tokenmill.training.planning.memory import TrainingLayout, message_bytes, schedule_states

@@ -1,6 +1,8 @@
 """Users' losses and callbacks in a pretraining.
 
 recipe ─▶ interfaces (no torch) ─▶ losses, in the last pipeline stage ─▶ update ─▶ callbacks, on every rank
+
+A plan tries the losses through ``trial``.
 """
 
 __all__: list[str] = []

@@ -5,7 +5,6 @@ from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, NamedTuple, Protocol
 
 from tokenmill.custom import Interface
-from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.values import ByName
 
 __all__ = ["Callback", "CustomCallback", "CustomLoss", "Loss"]
@@ -47,16 +46,6 @@ class LossCopies(NamedTuple):
 
 
 NO_COPIES = LossCopies(0.0, 0.0)
-
-
-def measure_losses(losses: Sequence[Loss], model: TransformerConfig, *, cp: int) -> LossCopies:
-    """Try losses on a few random tokens; raises ConfigError if one fails, or cannot have ``cp`` ranks."""
-    if not losses:
-        return NO_COPIES
-    from tokenmill.training.custom.losses import probe_loss  # deferred: it imports torch
-
-    copies = [probe_loss(loss, model, cp=cp) for loss in losses]
-    return LossCopies(sum(each.logits for each in copies), sum(each.hidden for each in copies))
 
 
 def metric_names(customs: Sequence[object]) -> list[str]:

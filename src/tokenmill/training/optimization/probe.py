@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from tokenmill.custom import blaming, name_of, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.training.optimization.class_options import find_optimizer, options_of
+from tokenmill.training.optimization.entry import PROBE_SHAPES, OptimizerEntry
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.optimization.parameter_update import ParameterUpdate, construct
-from tokenmill.training.optimization.table import PROBE_SHAPES, OptimizerEntry
 
 __all__: list[str] = []
 

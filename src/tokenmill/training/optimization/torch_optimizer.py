@@ -17,10 +17,11 @@ from tokenmill.parallel.data_parallel import ParameterRows
 from tokenmill.parallel.layout import Placement
 from tokenmill.parallel.whole_matrices import WholeParameter, WholeParameters
 from tokenmill.training.optimization.class_options import find_optimizer
+from tokenmill.training.optimization.entry import PROBE_SHAPES, is_expert_stack
 from tokenmill.training.optimization.optimizer import AdamW, PlacedState, rule_for
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig, ParameterRule
 from tokenmill.training.optimization.parameter_update import ParameterUpdate
-from tokenmill.training.optimization.table import PROBE_SHAPES, entry_of
+from tokenmill.training.optimization.table import entry_of
 
 __all__ = ["TorchOptimizer"]
 
@@ -46,7 +47,7 @@ class TorchOptimizer(AdamW):
         for name, each in self._rows.items():
             self._add_state(name, each.values.detach(), kinds=())
         self._rules = self._choose_rules(lambda name, num_dims: rule_for(config.rules, name, num_dims))
-        self._whole = WholeParameters(self._rows, everyone) if entry.needs_whole else None
+        self._whole = WholeParameters(self._rows, everyone, is_expert_stack) if entry.needs_whole else None
         # all ranks must send one dtype, also those without such parameters
         dtypes = gather_objects({self._masters[name].dtype for name in self._rows}, everyone)
         self._dtype = max(set().union(*dtypes), key=lambda dtype: dtype.itemsize, default=torch.float32)

@@ -15,7 +15,7 @@ from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
 from tokenmill.tokens.special import END_TOKEN
-from tokenmill.training.custom.interfaces import measure_losses
+from tokenmill.training.custom.trial import measure_losses
 from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY
 from tokenmill.training.optimization.table import check_optimizer
 from tokenmill.training.planning.refusal import layout_refusal

@@ -18,7 +18,8 @@ from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import FORWARD, PipelineSchedule, make, stage_chunks, stages_of
 from tokenmill.training.custom.interfaces import NO_COPIES, LossCopies
-from tokenmill.training.optimization.table import OptimizerEntry, entry_of
+from tokenmill.training.optimization.entry import OptimizerEntry
+from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import ParallelConfig, ShardingKind
 from tokenmill.training.planning.activations import (
     HeadBytes,

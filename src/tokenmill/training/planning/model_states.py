@@ -19,7 +19,8 @@ from tokenmill.models.parameter_shapes import ParameterShard, block_pieces, end_
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import MAX_ROUND_VALUES, Chunk, RankOf, Shape, divide
-from tokenmill.training.optimization.table import OptimizerEntry, entry_of
+from tokenmill.training.optimization.entry import OptimizerEntry, is_expert_stack
+from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import ShardingKind
 
 __all__ = ["ModelStates", "UnitBytes"]
@@ -144,7 +145,10 @@ def class_update_bytes(
     parts = 1 if options.sharding == "none" else options.group_size or mesh.dp * mesh.cp
     if not entry.needs_whole:
         return _STEP_COPIES * exact * max((piece.size for piece, _ in pieces), default=0) // parts
-    sizes = (math.prod(piece.shape[-2:]) if piece.is_expert else piece.size for piece, _ in pieces)
+    sizes = (
+        math.prod(piece.shape[-2:]) if is_expert_stack(piece.name, piece.shape) else piece.size
+        for piece, _ in pieces
+    )
     largest = mesh.tp * max(sizes, default=0)
     share = sum(count * piece.size for piece, count in pieces) // parts
     in_round = max(largest, min(share, MAX_ROUND_VALUES))
@@ -238,7 +242,7 @@ def _count_pieces(
         if has_embedding and piece.is_tied and sharding != "parameters":
             continue
         parameters += (largest if sharding == "parameters" else piece.size) * size
-        state = entry_of(options.optimizer).state_values(piece.name, piece.shape, is_expert=piece.is_expert)
+        state = entry_of(options.optimizer).state_values(piece.name, piece.shape)
         num_masters = 1 if size < exact else 0
         optimizer += exact * (state * local // piece.size + local * num_masters)
     return ModelStates(parameters=parameters, gradients=gradients, optimizer=optimizer)

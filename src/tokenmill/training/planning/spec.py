@@ -11,8 +11,10 @@ from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, shards_at
 from tokenmill.tokens.shards import read_vocab_size
-from tokenmill.training.custom.interfaces import NO_COPIES, LossCopies, measure_losses
-from tokenmill.training.optimization.table import OptimizerEntry, entry_of
+from tokenmill.training.custom.interfaces import NO_COPIES, LossCopies
+from tokenmill.training.custom.trial import measure_losses
+from tokenmill.training.optimization.entry import OptimizerEntry
+from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning.memory import TrainingLayout
 from tokenmill.training.schedules.batch import BatchSchedule

@@ -49,7 +49,8 @@ class LearningRateSchedule:
     """
 
     shape: Shape | Decay
-    """cosine (arXiv:1608.03983), linear, wsd: warm-up, stable, decay (arXiv:2404.06395), constant, or custom."""
+    """cosine (arXiv:1608.03983), linear, wsd: warm-up, stable, decay (arXiv:2404.06395), constant,
+    or a custom shape."""
     peak: float
     """Rate after the warm-up."""
     warmup_tokens: int

@@ -1,0 +1,150 @@
+"""What ``plan`` and ``fields`` say about custom classes."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+from custom_training import config_of
+from training_programs import MODEL, one_world
+from typer.testing import CliRunner
+
+from tokenmill.cli import app
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.job import Job
+from tokenmill.training.optimization.update import build_optimizer
+from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.parallel_model import ParallelModel
+from tokenmill.training.planning.memory import memory_of
+from tokenmill.training.planning.spec import build_spec
+from tokenmill.values import plain
+
+LINE = r"custom_training\.py line \d+"
+
+
+def plan(folder, inputs, values, tasks=1):
+    config = {"model": plain(MODEL), "seq_len": 16, "num_steps": 20} | values
+    train = {"entry": "tokenmill.training.trainer.run", "inputs": {"tokens": "tokens"}, "layout": "gang"}
+    jobs = {"train": train | {"config": config, "resources": {"tasks": tasks}}}
+    recipe = folder / "mine.yaml"
+    recipe.write_text(yaml.safe_dump({"name": "mine", "inputs": {"tokens": inputs["tokens"]}, "jobs": jobs}))
+    return CliRunner().invoke(app, ["plan", str(recipe), "--run-dir", str(folder / "run")])
+
+
+def optimizer(kind, **more):
+    return {"optimizer": {"kind": kind, **more}}
+
+
+def loss(fault):
+    return {"losses": [{"kind": "custom_training.BadLoss", "fault": fault}]}
+
+
+REFUSED = {
+    r"mine.yaml line \d+.*did you mean 'muon'": optimizer("moun"),
+    r"no module 'nowhere'.*mine.yaml line \d+.*PYTHONPATH": optimizer("nowhere.Lion"),
+    r"no class 'Loin'.*did you mean 'Lion'": optimizer("own_ideas.training.Loin"),
+    rf"is not an optimizer.*{LINE}": optimizer("custom_training.Focal"),
+    r"did you mean 'momentum'": optimizer("torch.optim.SGD", options={"momentun": 0.9}),
+    r"wrong value for 'nesterov'.*boolean": optimizer("torch.optim.SGD", options={"nesterov": 1}),
+    r"Invalid momentum": optimizer("torch.optim.SGD", options={"momentum": -1}),
+    r"schedule.peak_learning_rate": optimizer("torch.optim.SGD", options={"lr": 1}),
+    r"adamw takes neither options": optimizer("adamw", options={"betas": [0.9, 0.9]}),
+    r"several times": optimizer("torch.optim.LBFGS"),
+    r"takes sparse": optimizer("torch.optim.SparseAdam"),
+    r"jobs.train.config.optimizer.weight_decay=0": optimizer("torch.optim.Rprop"),
+    r"jobs.train.config.optimizer.applies_to=hidden_matrices": optimizer("torch.optim.Muon"),
+    rf"state that it does not declare.*{LINE}": optimizer("custom_training.HiddenCount"),
+    rf"says is_elementwise.*{LINE}": optimizer("custom_training.FalselyElementwise"),
+    rf"what it sees in others.*{LINE}": optimizer("custom_training.GlobalNorm"),
+    rf"changes its form.*{LINE}: late": optimizer("custom_training.LateState"),
+    rf"Raising raised KeyError.*{LINE}": optimizer("custom_training.Raising"),
+    rf"a loss for each position.*{LINE}.*got: a tensor \[\]": loss("mean"),
+    rf"has no gradient.*{LINE}": loss("detached"),
+    rf"keeps state.*{LINE}": loss("state"),
+    rf"BadLoss raised KeyError.*{LINE}": loss("raises"),
+    r"combines several positions.*parallel.cp=1": loss("positions") | {"parallel": {"cp": 2}},
+    r"did you mean 'gamma'": {"losses": [{"kind": "custom_training.Focal", "gama": 1}]},
+    r"write \{kind: custom_training.Focal\}": {"losses": ["custom_training.Focal"]},
+    rf"takes other arguments.*{LINE}": {"losses": [{"kind": "custom_training.Negative"}]},
+    r"there is no other loss": {"cross_entropy_weight": 0},
+    rf"not a frozen dataclass.*{LINE}": {"callbacks": [{"kind": "custom_training.NotFrozen"}]},
+    r"has no method after_step": {"callbacks": [{"kind": "custom_training.Focal"}]},
+    rf"factor of the learning rate.*{LINE}": {"schedule": {"shape": {"kind": "custom_training.Negative"}}},
+    r"did you mean 'cosine'": {"schedule": {"shape": "cosin"}},
+}
+
+
+@pytest.mark.parametrize("message", REFUSED)
+def test_a_plan_refuses(message, tmp_path, inputs):
+    result = plan(tmp_path, inputs, REFUSED[message], tasks=2)
+    assert result.exit_code
+    assert re.search(message, " ".join(result.output.split())), result.output
+
+
+def test_a_plan_warns_of_options_of_adamw(tmp_path, inputs):
+    result = plan(tmp_path, inputs, optimizer("torch.optim.Adam", beta2=0.99) | loss("positions"))
+    assert result.exit_code == 0, result.output
+    assert "optimizer.beta2 has no effect on torch.optim.Adam" in " ".join(result.output.split())
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        optimizer("own_ideas.training.Lion"),
+        optimizer("torch.optim.SGD"),
+        optimizer("torch.optim.Adafactor"),
+        optimizer("torch.optim.Muon", applies_to="hidden_matrices"),
+        optimizer("custom_training.Whitened"),
+    ],
+    ids=lambda values: values["optimizer"]["kind"],
+)
+def test_the_planned_state_is_the_allocated_one(values):
+    config = config_of(**values)
+    sizes = {"microbatch_size": 1, "seq_len": 4, "dtype": torch.float64}
+    model = ParallelModel(MODEL, one_world(), ParallelConfig(), **sizes)
+    built = build_optimizer(model.buckets, config.optimizer, model.layout.everyone)
+    tensors = [each.values for each in built.placed_state()]
+    tensors += [tensor for kinds in built.state().values() for tensor in kinds.values()]
+    [stage] = memory_of(build_spec(config, MODEL, is_gpu=False).layout(1, is_gpu=False))
+    assert stage.memory.optimizer == 8 * sum(tensor.numel() for tensor in tensors)
+
+
+def test_the_plan_counts_the_logits_that_a_loss_keeps():
+    def loss_bytes(**values):
+        [stage] = memory_of(build_spec(config_of(**values), MODEL, is_gpu=False).layout(1, is_gpu=False))
+        return stage.memory.loss
+
+    added = loss_bytes(losses=[{"kind": "own_ideas.training.ConfidencePenalty"}]) - loss_bytes()
+    assert added == 2 * (2 * 16 * MODEL.vocab_size * 8)  # log-probabilities and probabilities
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("torch.optim.SGD", ["nesterov", "bool", "False"]),
+        ("own_ideas.training.Lion", ["betas", "tuple[float, float]", "(0.9, 0.99)"]),
+        ("own_ideas.training.ConfidencePenalty", ["weight", "float", "0.1"]),
+        ("own_ideas.training.Progress", ["smoothing", "float", "0.9"]),
+    ],
+)
+def test_fields_shows_the_options(name, expected):
+    rows = json.loads(CliRunner().invoke(app, ["fields", name, "--json"]).output)
+    assert expected in [[row["name"], row["type"], row["default"]] for row in rows]
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        optimizer("own_ideas.training.Lion"),
+        {"losses": [{"kind": "own_ideas.training.ConfidencePenalty"}]},
+        {"callbacks": [{"kind": "own_ideas.training.Progress"}]},
+        {"schedule": {"shape": {"kind": "own_ideas.training.PowerDecay"}, "warmup_steps": 1}},
+    ],
+    ids=lambda values: next(iter(values)),
+)
+def test_their_modules_are_frozen_and_watched_for_changes(values):
+    job = Job(name="train", entry="tokenmill.training.trainer.run", config=plain(config_of(**values)))
+    assert "own_ideas/training.py" in UserModules().digests(job)
+    assert "training.py" in [Path(path).name for path in UserModules().files([job])]

@@ -1,0 +1,188 @@
+"""Trainings with custom classes against a loop in plain torch, in float64."""
+
+import logging
+from dataclasses import replace
+
+import pytest
+import torch
+from custom_training import config_of, plain_torch, train_with
+from lib.ranks import pool, succeeded
+from training_programs import MODEL, task_for
+from training_runs import files, metrics
+
+from tokenmill import checkpoint
+from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.training.training_loop import train
+from tokenmill.values import plain
+
+IDEAS = {
+    "optimizer": {"kind": "own_ideas.training.Lion", "options": {"betas": [0.8, 0.9]}},
+    "losses": [{"kind": "own_ideas.training.ConfidencePenalty", "weight": 0.3}],
+    "schedule": {"shape": {"kind": "own_ideas.training.PowerDecay"}, "warmup_steps": 2},
+    "callbacks": [{"kind": "own_ideas.training.Progress"}],
+}
+WHOLE = {
+    "optimizer": {"kind": "custom_training.Whitened"},
+    "model": plain(replace(MODEL, tied_embeddings=True)),
+    "losses": [{"kind": "custom_training.Focal"}],
+    "cross_entropy_weight": 0,
+}
+TORCH = {
+    "SGD": {"options": {"momentum": 0.9, "dampening": 0.5}},
+    "Adam": {"options": {"amsgrad": True}},
+    "Muon": {"applies_to": "hidden_matrices"},
+    "Rprop": {"weight_decay": 0},
+} | {
+    name: {}
+    for name in ("Adadelta", "Adafactor", "Adagrad", "AdamW", "Adamax", "ASGD", "NAdam", "RAdam", "RMSprop")
+}
+LAYOUTS = {
+    "replicas": {"sharding": "none"},
+    "zero1": {"sharding": "optimizer"},
+    "fsdp": {"sharding": "parameters"},
+    "tp": {"tp": 2, "sequence_parallel": True},
+    "pp": {"pp": 2},
+    "cp": {"cp": 2},
+}
+
+
+def run(folder, inputs, values, *, stop_after=0, parallel=None):
+    if parallel is None:
+        return train_with(0, str(folder), inputs, values, stop_after, 1)
+    values = values | {"parallel": parallel, "microbatch_size": 1}
+    return succeeded(pool(2).each(train_with, str(folder), inputs, values, stop_after, 2))[0]
+
+
+def weights(folder):
+    return checkpoint.open_folder(str(folder / "progress/step-000004")).tensors()
+
+
+def assert_is_plain_torch(folder, inputs, values, limit=1e-9):
+    ours = weights(folder)
+    for name, expected in plain_torch(config_of(**values), inputs["tokens"]).items():
+        torch.testing.assert_close(
+            ours[name], expected, rtol=0, atol=limit, msg=lambda text, name=name: f"{name}: {text}"
+        )
+
+
+def test_no_class_of_torch_is_left_out():
+    classes = {name for name in torch.optim.__all__ if name[0].isupper()}
+    assert classes - set(TORCH) == {"Optimizer", "LBFGS", "SparseAdam"}
+
+
+@pytest.mark.slow_except("SGD")
+@pytest.mark.parametrize("name", TORCH)
+def test_a_class_of_torch_is_sharded_and_resumed_on_one_process(name, tmp_path, inputs):
+    values = {"optimizer": {"kind": f"torch.optim.{name}", **TORCH[name]}}
+    assert run(tmp_path, inputs, values, stop_after=2, parallel=LAYOUTS["fsdp"]).stopped
+    run(tmp_path, inputs, values)
+    # torch's Muon works in bfloat16, in which a difference in the last bit of a gradient can grow
+    assert_is_plain_torch(tmp_path, inputs, values, 1e-3 if name == "Muon" else 1e-9)
+
+
+@pytest.mark.slow_except("whole-tp", "ideas-pp")
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("case", ["ideas", "whole"])
+def test_every_layout_equals_plain_torch_and_resumes_in_another(case, layout, tmp_path, inputs):
+    values = IDEAS if case == "ideas" else WHOLE
+    assert run(tmp_path, inputs, values, stop_after=1).stopped
+    assert run(tmp_path, inputs, values, stop_after=2, parallel=LAYOUTS[layout]).stopped
+    run(tmp_path, inputs, values)
+    assert_is_plain_torch(tmp_path, inputs, values)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("parallel", [{"ep": 2}, {"tp": 2}, LAYOUTS["fsdp"]], ids=str)
+def test_each_expert_is_a_whole_matrix_in_every_layout(parallel, tmp_path, inputs):
+    experts = ExpertsConfig(num_experts=4, num_active=2, intermediate_size=8, has_biases=True)
+    values = {"optimizer": WHOLE["optimizer"], "model": plain(replace(MODEL, experts=experts))}
+    values |= {"microbatch_size": 1}
+    run(tmp_path / "one", inputs, values)
+    assert run(tmp_path / "two", inputs, values, stop_after=2, parallel=parallel).stopped
+    run(tmp_path / "two", inputs, values)
+    torch.testing.assert_close(weights(tmp_path / "two"), weights(tmp_path / "one"), rtol=0, atol=1e-9)
+
+
+@pytest.mark.slow_except("ideas")
+@pytest.mark.parametrize("case", ["ideas", "whole"])
+def test_a_stopped_run_resumes_to_the_same_bits_and_metrics(case, tmp_path, inputs):
+    values = IDEAS | (WHOLE if case == "whole" else {}) | {"dtype": "bfloat16"}
+    straight = run(tmp_path / "straight", inputs, values)
+    assert run(tmp_path / "parts", inputs, values, stop_after=1).stopped
+    resumed = run(tmp_path / "parts", inputs, values)
+    assert files(tmp_path / "parts", 4) == files(tmp_path / "straight", 4)
+    last = [metrics(*each)[-1] for each in ((straight, tmp_path / "straight"), (resumed, tmp_path / "parts"))]
+    assert last[0]["Progress/smooth_loss"] == last[1]["Progress/smooth_loss"] != last[1]["loss"]
+
+
+class Recorder:
+    def __init__(self):
+        self.records = []
+
+    def log(self, metrics, *, step):
+        self.records.append(metrics)
+
+    def close(self):
+        pass
+
+
+def test_metrics_reach_log_report_and_trackers(tmp_path, inputs, caplog):
+    task, tracked = task_for(str(tmp_path), inputs), Recorder()
+    with caplog.at_level(logging.INFO):
+        train(config_of(**IDEAS), task, tracked)
+    last = tracked.records[-1]
+    assert last["loss"] == pytest.approx(
+        last["loss/cross_entropy"] + last["loss/ConfidencePenalty"], abs=1e-12
+    )
+    norm = torch.cat([value.flatten() for value in weights(tmp_path).values()]).norm()
+    assert last["Progress/weight_norm"] == pytest.approx(float(norm), rel=1e-12)
+    assert last["learning_rate"] == pytest.approx(1e-3 * 0.5**0.5)
+    assert f"Progress/weight_norm {norm:.4g}" in caplog.text
+    lines = {figure["title"]: figure.get("lines") for figure in task.report.figures}
+    assert lines["Progress/smooth_loss"]["Progress/smooth_loss"][-1] == [4, last["Progress/smooth_loss"]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_metrics_are_the_same_in_every_layout(layout, tmp_path, inputs):
+    values = IDEAS | {"model": WHOLE["model"]}
+    one = metrics(run(tmp_path / "one", inputs, values), tmp_path / "one")[-1]
+    two = metrics(run(tmp_path / "two", inputs, values, parallel=LAYOUTS[layout]), tmp_path / "two")[-1]
+    keys = [key for key in one if "/" in key]
+    assert len(keys) == 4
+    assert [two[key] for key in keys] == pytest.approx([one[key] for key in keys], rel=1e-9)
+
+
+def test_a_frozen_parameter_stays(tmp_path, inputs):
+    rules = [{"names": "embed", "frozen": True}]
+    run(tmp_path, inputs, {"optimizer": {"kind": "torch.optim.Rprop", "weight_decay": 0, "rules": rules}})
+    early = checkpoint.open_folder(str(tmp_path / "progress/step-000002")).tensors()
+    assert [name for name, value in weights(tmp_path).items() if value.equal(early[name])] == ["embed.weight"]
+
+
+def bad_callback(fault):
+    return {"callbacks": [{"kind": "custom_training.BadCallback", "fault": fault}]}
+
+
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [
+        ("field", "changes its fields"),
+        ("tensor", "a checkpoint cannot hold"),
+        ("text", "returned no metrics"),
+    ],
+)
+def test_a_faulty_callback_is_named(fault, message, tmp_path, inputs):
+    with pytest.raises(ConfigError, match=rf"{message}[\s\S]*custom_training.py line \d+, step 1 on rank 0"):
+        run(tmp_path, inputs, bad_callback(fault))
+
+
+def test_state_that_differs_between_ranks_is_refused(tmp_path, inputs):
+    for error in pool(2).each(train_with, str(tmp_path), inputs, bad_callback("rank"), 0, 2):
+        assert "has another state than on rank 0" in str(error)
+
+
+def test_an_error_names_line_step_and_rank(tmp_path, inputs):
+    with pytest.raises(TokenmillError, match=r"raised KeyError\n.*training.py line \d+, step 1 on rank 0"):
+        run(tmp_path, inputs, bad_callback("raises"))
