@@ -14,7 +14,7 @@ from lib.alignment_jobs import files, run_job, write_model
 
 from tokenmill.checkpoint import open_pieces
 from tokenmill.errors import TrainingError
-from tokenmill.models.layer_configs import MambaConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 
 SHORT = {"num_steps": 2, "batch_size": 2, "learning_rate": 0.01, "heldout_examples": 0, "lora": {"rank": 2}}

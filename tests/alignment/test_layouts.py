@@ -16,7 +16,9 @@ from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.checkpoint import open_pieces
 from tokenmill.kernels.log_probabilities import CHUNK_VALUES
-from tokenmill.models.layer_configs import DeltaNetConfig, ExpertsConfig, LatentConfig, MambaConfig
+from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
+from tokenmill.models.layers.delta_net import DeltaNetConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig

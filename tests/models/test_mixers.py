@@ -13,7 +13,9 @@ from torch.nn import functional
 
 from tokenmill.errors import ConfigError
 from tokenmill.models.experts import Experts
-from tokenmill.models.layer_configs import DeltaNetConfig, ExpertsConfig, MambaConfig
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.models.layers.delta_net import DeltaNetConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.mamba import Mamba
 from tokenmill.models.parameters import initialise
 from tokenmill.models.transformer import Transformer

@@ -8,7 +8,8 @@ import torch
 from gemma4_options import GEMMA4, GEMMA4_EXPERTS
 
 from tokenmill.compat.module_shapes import meta_layout, pieces
-from tokenmill.models.layer_configs import DeltaNetConfig, ExpertsConfig, LatentConfig
+from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
+from tokenmill.models.layers.delta_net import DeltaNetConfig
 from tokenmill.models.parameter_shapes import block_pieces, end_pieces
 from tokenmill.models.presets import PRESETS
 from tokenmill.models.transformer import DecoderBlock, Transformer

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.kernels.attention import attention
-from tokenmill.models.layer_configs import MambaConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.parameters import initialise
 from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer

@@ -10,7 +10,8 @@ from torch import Tensor
 
 from tokenmill.kernels.attention import attention_backward, attention_with_lse
 from tokenmill.models.experts import Experts
-from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.parameters import placements
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig

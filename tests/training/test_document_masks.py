@@ -11,7 +11,8 @@ from training_runs import Inputs, metrics, one, two
 from tokenmill.errors import ConfigError
 from tokenmill.kernels import SSD_CHUNK
 from tokenmill.kernels.cross_entropy import IGNORED
-from tokenmill.models.layer_configs import DeltaNetConfig, MambaConfig
+from tokenmill.models.layers.delta_net import DeltaNetConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.loader import Loader, PackedStream, TokenStream
 from tokenmill.training.parallel_config import ParallelConfig

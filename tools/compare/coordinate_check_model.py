@@ -13,7 +13,8 @@ from torch.nn import functional
 
 from tokenmill.models.attention import Attention
 from tokenmill.models.experts import Experts, Router
-from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.mamba import Mamba
 from tokenmill.models.parameters import initialise
 from tokenmill.models.transformer import MLP, Transformer

@@ -13,7 +13,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from tokenmill.kernels.cross_entropy import IGNORED
-from tokenmill.models.layer_configs import DeltaNetConfig, ExpertsConfig, MambaConfig
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.models.layers.delta_net import DeltaNetConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.layout import Placement

@@ -37,7 +37,7 @@ from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import SCORE, Role
 from tokenmill.cli.estimates import check_estimates, fit_recipe
 from tokenmill.executors.job import Job, Recipe, Task
-from tokenmill.models.layer_configs import MambaConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.files import load_tokenizer

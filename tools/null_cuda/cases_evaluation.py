@@ -28,7 +28,7 @@ from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.requests import ScoreRequest
 from tokenmill.inference.stored_weights import load_part
 from tokenmill.models.huggingface.convert import shapes_of
-from tokenmill.models.layer_configs import MambaConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig

@@ -22,7 +22,8 @@ from null_cuda.replay import replay_rows
 from tokenmill import recipes, values
 from tokenmill.cli.estimates import estimate_jobs
 from tokenmill.kernels.jit import triton_kernels
-from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World

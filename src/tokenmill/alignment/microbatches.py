@@ -36,7 +36,7 @@ def packing_of(model: TransformerConfig, parallel: ParallelConfig) -> tuple[Pack
     """Packing that a model allows, and the number of which the length of a row is a multiple."""
     unit = (2 * parallel.cp if parallel.cp > 1 else 1) * parallel.tp
     if model.recurrent is not None:  # its state would pass from one text to the next
-        return "rows", unit * model.recurrent.conv_size
+        return "rows", unit * model.recurrent.min_chunk_len
     return "packed" if parallel.cp > 1 or model.switch_len else "shared", unit
 
 

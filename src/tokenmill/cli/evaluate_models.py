@@ -1,5 +1,6 @@
 """``tokenmill evaluate MODEL…``: a recipe that has only the section ``benchmarks``, and its table."""
 
+import json
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -99,6 +100,10 @@ class EvaluationRunOptions:
         str, _option("--device", "cpu or cuda; by default cuda if this machine or the site has GPUs.", "NAME")
     ] = ""
     run_dir: Annotated[str, _option("--run-dir", "Folder of the run. Default: runs/MODEL-SUITE.", "DIR")] = ""
+    allow_modules: Annotated[
+        list[str] | None,
+        _option("--allow-module", "Import this module if a checkpoint names a custom layer in it.", "MODULE"),
+    ] = None
     overrides: SetOption = None
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Fetch and check, show the plan and stop.")] = (
         False
@@ -132,7 +137,10 @@ def evaluate_models(
     origins = {name: _find_origin(places[name], weights) for name, (weights, _) in located.items()}
     for name, origin in origins.items():
         print_origin(origin, output, label=f"weights of {name}")
-    loaded = recipes.recipe_of_values(_recipe(located, section), options.overrides or ())
+    overrides = [*(options.overrides or ())]
+    if options.allow_modules:  # what one job is allowed, all are
+        overrides.append(f"jobs.{RANKING_JOB}.allow_code={json.dumps(options.allow_modules)}")
+    loaded = recipes.recipe_of_values(_recipe(located, section), overrides)
     # The other ranks of torchrun already wait in the folder.
     is_fixed = bool(options.run_dir) or placement.executor == "torchrun"
     run_dir = choose_run_dir(

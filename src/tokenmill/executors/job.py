@@ -251,6 +251,9 @@ class Job:
     intermediate ones."""
     keep: tuple[str, ...] = ()
     """Output ports that are never released, and are computed again if they were."""
+    allow_code: tuple[str, ...] = ()
+    """Modules that checkpoints may import for their custom layers. Loading a recipe adds those that its other
+    jobs allow, and those whose layers it names."""
     former_config: Mapping[str, Any] | None = None
     """Set when a recipe is loaded: the config with the defaults of earlier releases; empty if they are the
     same. None in what those releases recorded."""
@@ -260,7 +263,7 @@ class Job:
     """Set when a recipe is loaded: the resources that it leaves open, and that follow from the workload."""
 
     def __post_init__(self) -> None:
-        for key in ("sized", "release", "keep"):  # records hold plain values
+        for key in ("sized", "release", "keep", "allow_code"):  # records hold plain values
             object.__setattr__(self, key, tuple(getattr(self, key)))
         recorded: object = self.workload
         if isinstance(recorded, Mapping):

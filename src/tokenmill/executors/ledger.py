@@ -98,7 +98,7 @@ class JobFolder:
         Raises:
             IdentityError: the folder holds another job.
         """
-        record = {
+        record: dict[str, Any] = {
             "format": FORMAT,
             "tokenmill": tokenmill.__version__,
             "identity": identity,
@@ -107,6 +107,8 @@ class JobFolder:
                 name: json.loads(storage.dump_json(asdict(source))) for name, source in sources.items()
             },
         }
+        if not job.allow_code:  # queued tasks of earlier releases refuse the key
+            del record["job"]["allow_code"]
         if storage.exists(self.at("job.yaml")):
             old = self.record["identity"]
             if old != identity:

@@ -68,7 +68,7 @@ def check_memory(
     option = "--set jobs.JOB.config.engine.{}={}" if is_job else "--{} {}"
     smaller = [
         (weight_bytes(model, replace(config, dtype=dtype, weights=weights)) / num_parts, dtype, weights)
-        for dtype, weights in (_SMALLER[:1] if model.experts or model.mamba else _SMALLER)
+        for dtype, weights in (_SMALLER if model.is_quantisable else _SMALLER[:1])
         if dtype == "bfloat16" or not is_gpu
     ]
     fitting = [

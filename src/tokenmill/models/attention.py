@@ -6,7 +6,7 @@ positions that can be attended, H hidden_size, N heads, KVH KV heads, D head_dim
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, cast
 
 import torch
 from torch import Tensor, nn
@@ -16,6 +16,7 @@ from tokenmill.kernels.norm import rms_norm
 from tokenmill.kernels.rope import apply_rope, rotate_heads
 from tokenmill.models.norms import head_norm
 from tokenmill.models.parameters import Initialiser, constant
+from tokenmill.models.recurrent import CachedSequences, StateCache
 from tokenmill.models.rope import RopeTables
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout, Placement
@@ -65,6 +66,11 @@ class ForwardContext:
     """Filled by the blocks that compute them."""
     per_layer_input: Tensor | None = None
     """[B, P, per_layer_size]: this block's own input, if it has one."""
+
+    def sequences(self, layer: int, num_positions: int) -> CachedSequences:
+        """Return the cached sequences with their states in a recurrent layer; none without a cache."""
+        cache = cast("StateCache | None", self.cache)
+        return () if cache is None else cache.states(layer, num_positions)
 
 
 class Attention(nn.Module):

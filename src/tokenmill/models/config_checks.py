@@ -1,5 +1,6 @@
 """Validation of a ``TransformerConfig``, which imports this module and is therefore typed as Any here."""
 
+import itertools
 from typing import Any
 
 from tokenmill.errors import ConfigError
@@ -113,11 +114,15 @@ def _check_conflicts(config: Any) -> None:
         ("norm_kind", "norm_adds_one"): config.norm_kind == "layer" and config.norm_adds_one,
         ("learned_positions", "latent"): config.learned_positions and config.latent,
         ("attention_gate", "latent"): config.attention_gate and config.latent,
-        ("delta_net", "latent"): config.delta_net and config.latent,
-        ("delta_net", "mamba"): config.delta_net and config.mamba,
+        **dict.fromkeys(itertools.combinations(config.mixer_fields, 2), True),
+        **{(name, "latent"): config.latent for name in config.mixer_fields if name != "mixer"},
+        ("feed_forward", "experts"): config.feed_forward and config.experts,
+        ("norm", "norm_kind"): config.norm and config.norm_kind != "rms",
+        ("norm", "norm_adds_one"): config.norm and config.norm_adds_one,
+        ("norm", "experts_beside_mlp"): config.norm and config.experts_beside_mlp,
         ("value_norm", "latent"): config.value_norm and config.latent,
         ("num_shared_kv_layers", "latent"): config.num_shared_kv_layers and config.latent,
-        ("num_shared_kv_layers", "attention_layers"): config.num_shared_kv_layers and config.recurrent,
+        ("num_shared_kv_layers", "attention_layers"): config.num_shared_kv_layers and config.mixer_fields,
         ("experts_beside_mlp", "parallel_residual"): config.experts_beside_mlp and config.parallel_residual,
         ("full_head_dim", "mup_base_head_dim"): config.full_head_dim and config.mup_base_head_dim,
     }
@@ -152,7 +157,6 @@ def _check_latent(config: Any) -> None:
         "sliding_window": config.sliding_window > 0,
         "no_rope_layers": bool(config.no_rope_layers),
         "attention_sinks": config.has_score_options,
-        "mamba": config.mamba is not None,
     }
     for name in [name for name, is_set in unsupported.items() if is_set]:
         raise ConfigError(
@@ -172,15 +176,17 @@ def _check_latent(config: Any) -> None:
 
 def _check_layers(config: Any) -> None:
     outside = [layer for layer in config.attention_layers if not 0 <= layer < config.num_layers]
-    if outside or (config.attention_layers and config.recurrent is None):
+    if outside or (config.attention_layers and not config.mixer_fields):
         raise ConfigError(
             "invalid attention layers",
             where="attention_layers",
-            expected=f"numbers below num_layers={config.num_layers}, in a model with mamba or delta_net",
+            expected=f"numbers below num_layers={config.num_layers}, in a model with another mixer",
             got=", ".join(map(str, outside or config.attention_layers)),
         )
-    if not config.intermediate_size and config.mamba is None:
-        raise ConfigError("only a model with mamba may have no MLP", where="intermediate_size", got="0")
+    if not config.intermediate_size and not (config.mamba or config.mixer or config.feed_forward):
+        raise ConfigError(
+            "only a model with mamba or a custom layer may have no MLP", where="intermediate_size", got="0"
+        )
 
 
 def _check_rope(config: Any) -> None:
@@ -270,9 +276,9 @@ def _check_sizes_by_block(config: Any) -> None:
 
 def check_quantisable(config: Any, kind: str) -> None:
     """Raise ConfigError for a model whose weights cannot be quantised to ``kind``."""
-    if config.experts is not None or config.mamba is not None:
+    if not config.is_quantisable:
         raise ConfigError(
-            "quantised weights of a model with experts or with Mamba-2",
+            "quantised weights of a model with experts or with Mamba-2 or a custom layer",
             where="weights",
             expected="a dense model",
             got=kind,

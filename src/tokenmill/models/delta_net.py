@@ -21,9 +21,8 @@ from torch.nn import functional
 
 from tokenmill.kernels.gated_delta import gated_delta
 from tokenmill.kernels.swiglu import swiglu
-from tokenmill.models.layer_configs import DeltaNetConfig
+from tokenmill.models.layers.delta_net import EXACT_IN_DELTA_NET, DeltaNetConfig, delta_net_parts
 from tokenmill.models.norms import HeadNorm
-from tokenmill.models.parameter_shapes import EXACT_IN_DELTA_NET, delta_net_parts
 from tokenmill.models.parameters import Initialiser
 from tokenmill.models.recurrent import (
     CachedSequences,

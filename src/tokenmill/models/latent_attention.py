@@ -54,6 +54,8 @@ class LatentAttention(nn.Module):
             equal_part(config.num_heads, tp, unit=unit, what="num_heads")
             for unit in (config.head_dim, self._nope_dim + latent.value_dim, latent.value_dim)
         )
+        self.num_kv_heads = config.num_heads // tp.size  # of the KV cache, as in ``Attention``
+        self.head_dim = config.head_dim
         self.query: ColumnLinear | None = None
         self.query_down: SharedLinear | None = None
         if latent.query_rank:

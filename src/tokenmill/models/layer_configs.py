@@ -1,4 +1,4 @@
-"""Configs of optional layers: experts, latent attention, Mamba-2, Gated DeltaNet. Imports no torch."""
+"""Configs of optional layers: experts and latent attention. Imports no torch."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -6,7 +6,7 @@ from typing import Literal
 from tokenmill.errors import ConfigError
 from tokenmill.values import added, check_range
 
-__all__ = ["DeltaNetConfig", "ExpertsConfig", "LatentConfig", "MambaConfig"]
+__all__ = ["ExpertsConfig", "LatentConfig"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,128 +117,3 @@ class LatentConfig:
         low = self.query_rank * (hidden_size + queries) if self.query_rank else hidden_size * queries
         shared = hidden_size * (self.rank + turning) + self.rank * num_heads * (own + self.value_dim)
         return low + shared + num_heads * self.value_dim * hidden_size
-
-
-@dataclass(frozen=True, kw_only=True)
-class MambaConfig:
-    """Sizes of Mamba-2; invalid ones raise ConfigError."""
-
-    num_heads: int
-    """Heads, N."""
-    head_dim: int = 64
-    """Width of a head, P."""
-    state_size: int = 128
-    """Width of a head's state, D."""
-    num_groups: int = 1
-    """Groups of heads that share b and c, G; divides num_heads."""
-    conv_size: int = 4
-    """Kernel size of the causal convolution."""
-    min_dt: float = 1e-3
-    """Smallest initial time step."""
-    max_dt: float = 0.1
-    """Largest initial time step."""
-
-    def __post_init__(self) -> None:
-        check_range(vars(self), above=0)
-        if self.num_heads % self.num_groups:
-            raise ConfigError(
-                "heads of Mamba do not divide into groups",
-                where="num_groups",
-                expected=f"a divisor of num_heads={self.num_heads}",
-                got=str(self.num_groups),
-            )
-        if self.min_dt > self.max_dt:
-            raise ConfigError(
-                "the bounds of steps are in the wrong order",
-                where="min_dt",
-                expected=f"at most max_dt={self.max_dt}",
-                got=str(self.min_dt),
-            )
-
-    @property
-    def inner_size(self) -> int:
-        """Width of all heads, F."""
-        return self.num_heads * self.head_dim
-
-    @property
-    def num_state_values(self) -> int:
-        """Values that a layer keeps for a sequence: the state, and the last inputs of the convolutions."""
-        channels = self.inner_size + 2 * self.num_groups * self.state_size
-        return self.inner_size * self.state_size + channels * self.conv_size
-
-    def num_matrix_parameters(self, hidden_size: int) -> int:
-        """Parameters of a layer in matrices that multiply each token."""
-        groups = 2 * self.num_groups * self.state_size
-        return hidden_size * (3 * self.inner_size + groups + self.num_heads)
-
-    def num_parameters(self, hidden_size: int) -> int:
-        """Parameters of a layer."""
-        channels = self.inner_size + 2 * self.num_groups * self.state_size
-        vectors = channels * (self.conv_size + 1) + 3 * self.num_heads + self.inner_size
-        return self.num_matrix_parameters(hidden_size) + vectors
-
-    def scan_flops(self) -> float:
-        """Operations of the recurrence per trained token, forward and backward: 18 per value of the state.
-
-        To decay, to add and to read a value are two operations each, and three times that with the backward
-        pass. The scan over chunks does more of them, as matrix products.
-        """
-        return 18.0 * self.inner_size * self.state_size
-
-
-@dataclass(frozen=True, kw_only=True)
-class DeltaNetConfig:
-    """Sizes of Gated DeltaNet; invalid ones raise ConfigError."""
-
-    num_heads: int
-    """Value heads, N; each has a state."""
-    num_key_heads: int
-    """Heads of queries and keys, G; divides num_heads."""
-    key_dim: int = 128
-    """Width of a query or key head, K."""
-    value_dim: int = 128
-    """Width of a value head, V."""
-    conv_size: int = 4
-    """Kernel size of the causal convolution."""
-
-    def __post_init__(self) -> None:
-        check_range(vars(self), above=0)
-        if self.num_heads % self.num_key_heads:
-            raise ConfigError(
-                "value heads of Gated DeltaNet do not divide among its key heads",
-                where="delta_net.num_key_heads",
-                expected=f"a divisor of num_heads={self.num_heads}",
-                got=str(self.num_key_heads),
-            )
-
-    @property
-    def inner_size(self) -> int:
-        """Width of all value heads."""
-        return self.num_heads * self.value_dim
-
-    @property
-    def num_channels(self) -> int:
-        """Width of queries, keys and values together."""
-        return 2 * self.num_key_heads * self.key_dim + self.inner_size
-
-    @property
-    def num_state_values(self) -> int:
-        """Values that a layer keeps for a sequence: the state, and the last inputs of the convolutions."""
-        return self.inner_size * self.key_dim + self.num_channels * self.conv_size
-
-    def num_matrix_parameters(self, hidden_size: int) -> int:
-        """Parameters of a layer in matrices that multiply each token."""
-        return hidden_size * (self.num_channels + 2 * self.inner_size + 2 * self.num_heads)
-
-    def num_parameters(self, hidden_size: int) -> int:
-        """Parameters of a layer."""
-        vectors = self.num_channels * self.conv_size + 2 * self.num_heads + self.value_dim
-        return self.num_matrix_parameters(hidden_size) + vectors
-
-    def scan_flops(self) -> float:
-        """Operations of the recurrence per trained token, forward and backward: 21 per value of the state.
-
-        One to decay it, and two each to read it for the key, to add to it and to read it for the query; three
-        times that with the backward pass.
-        """
-        return 21.0 * self.inner_size * self.key_dim

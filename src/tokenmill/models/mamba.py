@@ -25,9 +25,8 @@ from torch.nn import functional
 
 from tokenmill.kernels.norm import rms_norm
 from tokenmill.kernels.ssd import ssd, ssd_decay, ssd_reference
-from tokenmill.models.layer_configs import MambaConfig
+from tokenmill.models.layers.mamba import EXACT_IN_MAMBA, MambaConfig
 from tokenmill.models.norms import norm_over_ranks
-from tokenmill.models.parameter_shapes import EXACT_IN_MAMBA
 from tokenmill.models.parameters import Initialiser, constant
 from tokenmill.models.recurrent import (
     CachedSequences,

@@ -10,6 +10,7 @@ from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.config_checks import check_quantisable
 from tokenmill.models.continued import REQUIRED_SIZES, changed_model, continued_model
+from tokenmill.models.layers.named import BASES, NamedLayer, find_layer
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
@@ -246,6 +247,9 @@ def check_model_inputs(config: Any, request: EstimateRequest) -> Findings:
     check_same(found, job=request.job)
     for name, each in found:
         check_ids(model, each, where=f"job {request.job}, input {name}")
+    for name in BASES:  # the job would fail on a class that is missing or not allowed
+        if model.sizes.get(name):
+            find_layer(name, NamedLayer.checked(model.sizes[name], model.where))
     weights = getattr(getattr(config, "engine", None), "weights", "")
     if weights and (sizes := config_at(origins.get("checkpoint"))):
         with naming_job(request.job):

@@ -2,7 +2,7 @@
 
 Modules that own parameters may have ``placements`` (parameter -> Placement; without it they are whole) and
 ``draws`` (parameter -> Draw; without it the values are those of ``initialise``). Buffers start at their
-module's ``buffer_value``, or at zero.
+module's ``buffer_values`` (buffer -> tensor), or else at its ``buffer_value``, or at zero.
 """
 
 import hashlib
@@ -34,9 +34,7 @@ __all__ = [
 ]
 
 _WRITE_TO_RESIDUAL = (
-    "attention.output.weight",
-    "mamba.output.weight",
-    "delta_net.output.weight",
+    ".output.weight",  # of every mixer
     "mlp.down.weight",
     "mlp.down",
     "mlp.shared.down",
@@ -87,8 +85,13 @@ def initialise(model: nn.Module, *, seed: int) -> None:
     for name, placement in placements(model).items():
         draw_box(model, name, model.get_parameter(name), placement.offset, seed=seed)
     for module in model.modules():
-        for buffer in module.buffers(recurse=False):
-            buffer.fill_(getattr(module, "buffer_value", 0))
+        for name, buffer in module.named_buffers(recurse=False):
+            _reset_buffer(module, name, buffer)
+
+
+def _reset_buffer(module: nn.Module, name: str, buffer: Tensor) -> Tensor:
+    values = getattr(module, "buffer_values", {}).get(name)
+    return buffer.fill_(getattr(module, "buffer_value", 0)) if values is None else buffer.copy_(values)
 
 
 @torch.no_grad()
@@ -108,7 +111,7 @@ def draw_box(model: nn.Module, name: str, target: Tensor, offset: Shape, *, seed
     shape = placement.shape if placement else tuple(getattr(module, own).shape)
     source = getattr(model, "tied", {}).get(name, name)
     draw = getattr(module, "draws", {}).get(own) or _default_draw(source, shape, model.config)
-    generator = _generator(source, seed)
+    generator = _generator(source.removesuffix(getattr(draw, "name_in_layer", "")), seed)
     if isinstance(draw, _Normal) and math.prod(shape) > MAX_DRAWN_WHOLE:
         fill_normal(target, shape, offset, deviation=draw.deviation, key=generator.initial_seed())
         return
@@ -120,7 +123,7 @@ def fill_buffers(model: nn.Module, device: torch.device) -> None:
     """Allocate and initialise buffers on a device, for a model built on the meta device."""
     for module in model.modules():
         for name, buffer in list(module.named_buffers(recurse=False)):
-            setattr(module, name, torch.full_like(buffer, getattr(module, "buffer_value", 0), device=device))
+            setattr(module, name, _reset_buffer(module, name, torch.empty_like(buffer, device=device)))
 
 
 ModelT = TypeVar("ModelT", bound=nn.Module)

@@ -9,7 +9,8 @@ from dataclasses import replace
 from types import MappingProxyType
 
 from tokenmill.errors import ConfigError
-from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.transformer_config import TransformerConfig
 
 __all__ = ["PRESETS", "preset"]

@@ -1,4 +1,4 @@
-"""Parts that Mamba-2 and Gated DeltaNet share: a state for each sequence, convolutions, initial decays.
+"""Parts that recurrent mixers share: a state for each sequence, convolutions, initial decays.
 
 Shape letters, used as suffixes: B batch, S positions, C channels of a convolution, K inputs before them.
 

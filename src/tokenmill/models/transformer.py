@@ -14,7 +14,6 @@ and V are then its own. With sequence parallelism the residual stream holds S / 
 import functools
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import cast
 
 import torch
 from torch import Tensor, nn
@@ -26,21 +25,17 @@ from tokenmill.kernels.cross_entropy import VocabularyRows, cross_entropy
 from tokenmill.kernels.swiglu import swiglu
 from tokenmill.models.attention import (
     Attend,
-    Attention,
     ForwardContext,
     KVCache,
     SharedKeys,
     WithinDocuments,
     times,
 )
-from tokenmill.models.delta_net import GatedDeltaNet
 from tokenmill.models.experts import Experts
-from tokenmill.models.latent_attention import LatentAttention
-from tokenmill.models.mamba import Mamba
 from tokenmill.models.norms import LayerNorm, RMSNorm
 from tokenmill.models.parameters import fill_buffers, initialise
 from tokenmill.models.per_layer import PerLayerEmbedding, PerLayerInput
-from tokenmill.models.recurrent import CachedSequences, StateCache
+from tokenmill.models.recurrent import StateCache
 from tokenmill.models.rope import RopeTables, all_tables, query_factors
 from tokenmill.models.stage_boundary import StageBoundary
 from tokenmill.models.transformer_config import TransformerConfig
@@ -97,7 +92,23 @@ def _experts(config: TransformerConfig, layout: Layout) -> Experts:
     return Experts(config.hidden_size, config.experts, layout, score_factor=factor)
 
 
-def _norm(config: TransformerConfig, layout: Layout) -> RMSNorm | LayerNorm:
+def _feed_forward(config: TransformerConfig, layer: int, layout: Layout) -> nn.Module:
+    if custom := config.find_layer("feed_forward"):
+        return custom.instantiate(config, layer, layout)
+    return _experts(config, layout) if config.has_experts(layer) else MLP(config, layout)
+
+
+def _add_and_norm(norm: nn.Module, added_bph: Tensor, x_bph: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the normalised sum and the sum; RMSNorm has one kernel for both."""
+    if type(norm) is RMSNorm:
+        return norm.add(added_bph, x_bph)
+    summed_bph = added_bph + x_bph
+    return norm(summed_bph), summed_bph
+
+
+def _norm(config: TransformerConfig, layer: int, layout: Layout) -> nn.Module:
+    if custom := config.find_layer("norm"):
+        return custom.instantiate(config, layer, layout)
     if config.norm_kind == "layer":
         return LayerNorm(config.hidden_size, config.norm_eps, layout)
     return RMSNorm(config.hidden_size, config.norm_eps, layout, adds_one=config.norm_adds_one)
@@ -127,7 +138,7 @@ class _Embedding(VocabularyEmbedding):
 
 
 class DecoderBlock(nn.Module):
-    """Attention or a recurrent layer, then MLP or experts, each between norms and added to the stream."""
+    """A token mixer, then MLP or experts, each between norms and added to the stream."""
 
     scale: Tensor | None
     buffer_value = 1
@@ -135,29 +146,21 @@ class DecoderBlock(nn.Module):
     def __init__(self, config: TransformerConfig, layer: int, layout: Layout) -> None:
         super().__init__()
         config = config.of_layer(layer)
-        self.attention: Attention | LatentAttention | None = None
-        self.mamba: Mamba | None = None
-        self.delta_net: GatedDeltaNet | None = None
-        self.mlp: MLP | Experts | None = None
+        self._mixer = mixer = config.mixer_of(layer)
+        self.mlp: nn.Module | None = None
         self._factor, self._layer = config.residual_factor, layer
         self._is_parallel = config.parallel_residual
         pre_norm = config.norms != "after"
         post_norm = config.norms != "before"
-        if config.mamba is not None and not config.attends(layer):
-            self.mamba_norm = _norm(config, layout)
-            self.mamba = Mamba(config.hidden_size, config.mamba, config.norm_eps, layout)
-        else:
-            self.attention_norm = _norm(config, layout) if pre_norm else None
-            if config.delta_net is not None and not config.attends(layer):
-                self.delta_net = GatedDeltaNet(config.hidden_size, config.delta_net, config.norm_eps, layout)
-            else:
-                attention_class = Attention if config.latent is None else LatentAttention
-                self.attention = attention_class(config, layer, layout)
-            self.attention_end_norm = _norm(config, layout) if post_norm else None
+        setattr(self, mixer.pre_norm_name, _norm(config, layer, layout) if pre_norm else None)
+        self.add_module(mixer.module_name, mixer.instantiate(config, layer, layout))
+        if not config.attends(layer):
+            self.attention = None
+        self.attention_end_norm = _norm(config, layer, layout) if post_norm else None
         if config.has_mlp(layer):
-            self.mlp_norm = _norm(config, layout) if pre_norm else None
-            self.mlp = MLP(config, layout) if not config.has_experts(layer) else _experts(config, layout)
-            self.mlp_end_norm = _norm(config, layout) if post_norm else None
+            self.mlp_norm = _norm(config, layer, layout) if pre_norm else None
+            self.mlp = _feed_forward(config, layer, layout)
+            self.mlp_end_norm = _norm(config, layer, layout) if post_norm else None
         self._add_extras(config, layer, layout)
 
     def _add_extras(self, config: TransformerConfig, layer: int, layout: Layout) -> None:
@@ -166,8 +169,11 @@ class DecoderBlock(nn.Module):
             MLP(config, layout) if config.experts_beside_mlp and config.has_experts(layer) else None
         )
         if self.dense_mlp is not None:
-            self.dense_end_norm, self.router_norm = _norm(config, layout), _norm(config, layout)
-            self.experts_norm, self.experts_end_norm = _norm(config, layout), _norm(config, layout)
+            self.dense_end_norm, self.router_norm = _norm(config, layer, layout), _norm(config, layer, layout)
+            self.experts_norm, self.experts_end_norm = (
+                _norm(config, layer, layout),
+                _norm(config, layer, layout),
+            )
         activation = _ACTIVATIONS[config.activation]
         self.per_layer = PerLayerInput(config, layout, activation) if config.per_layer_size else None
         self.register_buffer("scale", torch.ones(1) if config.block_scale else None)
@@ -191,7 +197,7 @@ class DecoderBlock(nn.Module):
         if self._is_parallel:
             normed_bph, x_bph = x_bph if self.mlp_norm is None else self.mlp_norm(x_bph), x_bph + mixed_bph
         elif self.mlp_norm is not None:
-            normed_bph, x_bph = self.mlp_norm.add(mixed_bph, x_bph)
+            normed_bph, x_bph = _add_and_norm(self.mlp_norm, mixed_bph, x_bph)
         else:
             normed_bph = x_bph = x_bph + mixed_bph
         if self.dense_mlp is None:
@@ -204,24 +210,12 @@ class DecoderBlock(nn.Module):
         return x_bph + times(added_bph, self._factor)
 
     def _mix(self, x_bph: Tensor, call: ForwardContext) -> Tensor:
-        """Output of attention or the recurrent layer, [B, P, H]."""
-        mixed_bph: Tensor
-        if self.mamba is not None:
-            mixed_bph = self.mamba(
-                self.mamba_norm(x_bph), self._sequences(x_bph, call), call.document_positions
-            )
-            return mixed_bph
-        normed_bph = x_bph if self.attention_norm is None else self.attention_norm(x_bph)
-        if self.delta_net is not None:
-            mixed_bph = self.delta_net(normed_bph, self._sequences(x_bph, call), call.document_positions)
-        else:
-            assert self.attention is not None
-            mixed_bph = self.attention(normed_bph, call)
+        """Output of the mixer, [B, P, H]."""
+        mixer = self._mixer
+        norm = getattr(self, mixer.pre_norm_name)
+        normed_bph = x_bph if norm is None else norm(x_bph)
+        mixed_bph = mixer.mix(getattr(self, mixer.module_name), normed_bph, call, self._layer)
         return mixed_bph if self.attention_end_norm is None else self.attention_end_norm(mixed_bph)
-
-    def _sequences(self, x_bph: Tensor, call: ForwardContext) -> CachedSequences:
-        cache = cast("StateCache | None", call.cache)
-        return () if cache is None else cache.states(self._layer, x_bph.shape[1])
 
 
 BlockWrapper = Callable[[nn.Module, Tensor, ForwardContext], Tensor]
@@ -266,7 +260,7 @@ class Transformer(nn.Module):
         )
         self.head: ColumnLinear | None = None
         if self.chunk.has_head:
-            self.norm = _norm(config, self.layout)
+            self.norm = _norm(config, config.num_layers, self.layout)
             self._rows = vocabulary_part(config.vocab_size, self.layout.tp)
         if self.chunk.has_head and (has_own_head or not self.chunk.has_embedding):
             self._add_head()
@@ -429,11 +423,9 @@ def with_shared_parts(layout: Layout, world: World, config: TransformerConfig) -
     layout = with_key_group(layout, world, config.num_kv_heads)
     if config.full_num_kv_heads:
         layout = with_sharing(layout, world, "full_kv", config.full_num_kv_heads)
-    if config.delta_net is not None:
-        return with_sharing(layout, world, "delta_net", config.delta_net.num_key_heads)
-    if config.mamba is None:
-        return layout
-    return with_sharing(layout, world, "mamba", config.mamba.num_groups)
+    for name, number in config.recurrent.shared_heads.items() if config.recurrent else ():
+        layout = with_sharing(layout, world, name, number)
+    return layout
 
 
 def _reduce(group: Group, tensor: Tensor, operation: str) -> Tensor:
@@ -450,12 +442,12 @@ def _windowed(mask: Tensor | None, positions: Tensor, window: int) -> Tensor | N
 
 
 def _check_recurrent(config: TransformerConfig, cache: KVCache | None, mask: Tensor | None) -> None:
-    if config.recurrent is None or (mask is None and (cache is None or isinstance(cache, StateCache))):
+    if not config.mixer_fields or (mask is None and (cache is None or isinstance(cache, StateCache))):
         return
-    name, option = ("Mamba-2", "mamba") if config.mamba else ("Gated DeltaNet", "delta_net")
+    assert config.recurrent is not None
     raise ConfigError(
-        f"{name} supports neither an attention mask nor a plain KV cache",
-        where=option,
+        f"{config.recurrent.title} supports neither an attention mask nor a plain KV cache",
+        where=config.mixer_fields[0],
         expected="no mask, and no cache but one that keeps its states",
         got="a cache" if mask is None else "a mask",
         fix="score continuations of one token, or one sequence at a time",

@@ -3,11 +3,16 @@
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 from tokenmill.errors import ConfigError
 from tokenmill.models.config_checks import check_config
-from tokenmill.models.layer_configs import DeltaNetConfig, ExpertsConfig, LatentConfig, MambaConfig
+from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
+from tokenmill.models.layers.attention import AttentionMixer, LatentMixer
+from tokenmill.models.layers.delta_net import DeltaNetConfig
+from tokenmill.models.layers.mamba import MambaConfig
+from tokenmill.models.layers.named import BASES, NamedLayer, find_layer
+from tokenmill.models.layers.protocol import Layer, Mixer
 from tokenmill.parallel.parts import RankOf, equal_part, key_part, vocabulary_part
 from tokenmill.values import added
 
@@ -19,6 +24,8 @@ _NESTED = {
     "latent": LatentConfig,
     "delta_net": DeltaNetConfig,
 }
+_MIXER_FIELDS = ("delta_net", "mamba", "mixer")
+_ATTENTION = AttentionMixer()
 _LISTS = ("attention_layers", "full_layers", "no_rope_layers", "rope_short_factors", "rope_long_factors")
 
 
@@ -152,8 +159,14 @@ class TransformerConfig:
     """Mamba-2 in the place of attention."""
     delta_net: DeltaNetConfig | None = added(None)  # noqa: RUF009 - it gives a field
     """Gated DeltaNet, a linear attention, in the place of attention, as in Qwen3.5."""
+    mixer: Mapping[str, Any] | None = added(None)
+    """A custom layer in the place of attention: {kind: MODULE.CLASS, OPTION: VALUE}, a ``Mixer``."""
+    feed_forward: Mapping[str, Any] | None = added(None)
+    """A custom layer in the place of the MLP, named in the same way: a ``FeedForward``."""
+    norm: Mapping[str, Any] | None = added(None)
+    """A custom norm of the residual stream, named in the same way: a ``Norm``."""
     attention_layers: tuple[int, ...] = ()
-    """Attention blocks of a hybrid model with mamba or delta_net, numbered from 0."""
+    """Attention blocks of a hybrid model with mamba, delta_net or mixer, numbered from 0."""
     mup_base_hidden_size: int = 0
     """Width at which muP (arXiv:2203.03466) equals the standard parametrisation, and from which tuned
     hyperparameters transfer; all inner widths are assumed to grow like hidden_size. 0: no muP."""
@@ -170,6 +183,8 @@ class TransformerConfig:
                 object.__setattr__(self, name, kind(**value))
         for name in _LISTS:
             object.__setattr__(self, name, tuple(getattr(self, name)))
+        for name, values in self.named_layers.items():
+            object.__setattr__(self, name, NamedLayer.checked(values, name))
         check_config(self)
 
     def check_seq_len(self, seq_len: int, *, where: str, fix: str) -> None:
@@ -269,13 +284,54 @@ class TransformerConfig:
         return not self.learned_positions and layer not in self.no_rope_layers
 
     @property
-    def recurrent(self) -> MambaConfig | DeltaNetConfig | None:
-        """Sizes of the layers that keep a state for each sequence in the place of a KV cache, if any."""
-        return self.mamba or self.delta_net
+    def named_layers(self) -> dict[str, Mapping[str, Any]]:
+        """Field -> class and options, for each custom layer. Nothing is imported."""
+        return {name: values for name in BASES if (values := getattr(self, name)) is not None}
+
+    def find_layer(self, name: str) -> Layer | None:
+        """Return the custom layer of a field, if it has one; raises ConfigError as ``named.find_layer``."""
+        values = getattr(self, name)
+        return None if values is None else find_layer(name, values)
+
+    @property
+    def custom_layers(self) -> list[Layer]:
+        """All custom layers; raises ConfigError if the class of one is missing or not allowed."""
+        return [find_layer(name, values) for name, values in self.named_layers.items()]
+
+    @property
+    def mixer_fields(self) -> list[str]:
+        """The fields that put another mixer in the place of attention; a valid config has at most one."""
+        return [name for name in _MIXER_FIELDS if getattr(self, name) is not None]
+
+    @property
+    def recurrent(self) -> Mixer | None:
+        """The mixer that keeps a state for each sequence in the place of a KV cache, if there is one."""
+        return self.mamba or self.delta_net or cast("Mixer | None", self.find_layer("mixer"))
+
+    @property
+    def attention_mixer(self) -> AttentionMixer:
+        """The mixer of the blocks that attend."""
+        return _ATTENTION if self.latent is None else LatentMixer(latent=self.latent)
+
+    def mixer_of(self, layer: int) -> Mixer:
+        """Return the mixer of a block."""
+        return (None if self.attends(layer) else self.recurrent) or self.attention_mixer
+
+    @property
+    def all_layers(self) -> list[Layer]:
+        """Attention, the other mixer, and the custom feed-forward and norm, as far as the model has them."""
+        found = (self.recurrent, self.find_layer("feed_forward"), self.find_layer("norm"))
+        return [self.attention_mixer, *filter(None, found)]
+
+    @property
+    def is_quantisable(self) -> bool:
+        """Whether the weights of all blocks can be quantised."""
+        is_dense = self.experts is None and self.feed_forward is None
+        return is_dense and (self.recurrent is None or self.recurrent.is_quantisable)
 
     def attends(self, layer: int) -> bool:
         """Whether a block has attention, and not a recurrent layer."""
-        return self.recurrent is None or layer in self.attention_layers
+        return not self.mixer_fields or layer in self.attention_layers
 
     def has_experts(self, layer: int) -> bool:
         """Whether a block has a mixture of experts in place of the MLP."""
@@ -283,7 +339,7 @@ class TransformerConfig:
 
     def has_mlp(self, layer: int) -> bool:
         """Whether a block has an MLP or experts."""
-        return self.has_experts(layer) or self.intermediate_size > 0
+        return self.has_experts(layer) or self.intermediate_size > 0 or self.feed_forward is not None
 
     @property
     def switch_len(self) -> int:
@@ -305,21 +361,17 @@ class TransformerConfig:
 
     @property
     def _norm_parameters(self) -> int:
+        if norm := self.find_layer("norm"):
+            return norm.count_parameters(self, 0)
         return self.hidden_size * (1 + (self.norm_kind == "layer"))
 
     def _block_parameters(self, layer: int) -> int:
         hidden_size = self.hidden_size
-        qkv, has_keys = self._qkv_size(layer), not self.shares_kv(layer)
         total = self._norm_parameters * (1 + self.has_mlp(layer)) * (1 + (self.norms == "both"))
         total += hidden_size * (2 * self.per_layer_size + (self.per_layer_size > 0))
-        if self.recurrent is not None and not self.attends(layer):
-            total += self.recurrent.num_parameters(hidden_size)
-        else:
-            total += self._attention_matrices(layer) + self.qkv_bias * qkv + self.output_bias * hidden_size
-            heads = self.num_heads + has_keys * self.num_kv_heads
-            total += {"none": 0, "head": 1 + has_keys, "all": heads}[self.qk_norm] * self.head_dim
-            total += self.attention_sinks * self.num_heads
-            total += (self.latent.rank + self.latent.query_rank) if self.latent else 0  # norms
+        total += self.mixer_of(layer).count_parameters(self, layer)
+        if feed_forward := self.find_layer("feed_forward"):
+            return total + feed_forward.count_parameters(self, layer)
         if self.experts is not None and self.has_experts(layer):
             total += self.experts.num_parameters(hidden_size)
             if not self.experts_beside_mlp:
@@ -329,24 +381,14 @@ class TransformerConfig:
         bias = self.mlp_bias * (inputs + hidden_size * (self.intermediate_size > 0))
         return total + hidden_size * (inputs + self.intermediate_size) + bias
 
-    def _qkv_size(self, layer: int) -> int:
-        heads = (1 + self.attention_gate) * self.num_heads + len(self.kv_matrices(layer)) * self.num_kv_heads
-        return heads * self.head_dim
-
-    def _attention_matrices(self, layer: int) -> int:
-        if self.latent is not None:
-            return self.latent.num_matrix_parameters(
-                self.hidden_size, self.num_heads, own=self.head_dim - self.rope_dim, turning=self.rope_dim
-            )
-        return self.hidden_size * (self._qkv_size(layer) + self.num_heads * self.head_dim)
-
     def active_matrices(self, layer: int) -> int:
         """Weights of a block that multiply a token."""
         sizes = self.of_layer(layer)
-        hidden_size, total = self.hidden_size, sizes._attention_matrices(layer)
-        if self.recurrent is not None and not self.attends(layer):
-            total = self.recurrent.num_matrix_parameters(hidden_size)
+        hidden_size = self.hidden_size
+        total = self.mixer_of(layer).count_active(sizes, layer)
         total += 3 * hidden_size * self.per_layer_size  # with its share of the projection before the blocks
+        if feed_forward := self.find_layer("feed_forward"):
+            return total + feed_forward.count_active(self, layer)
         if self.experts is not None and self.has_experts(layer):
             total += self.experts.num_active_parameters(hidden_size)
             if not self.experts_beside_mlp:
@@ -370,13 +412,13 @@ class TransformerConfig:
             seq_len: tokens of a sequence, S.
             is_causal: count of the scores only the half that a causal mask leaves, as Megatron-LM does.
         """
-        attending = [layer for layer in range(self.num_layers) if self.attends(layer)]
-        keys = sum(
-            min(seq_len, self.window(layer) or seq_len) * self.of_layer(layer).head_dim for layer in attending
-        )
-        scores = 12 * self.num_heads * keys * (0.5 if is_causal else 1.0)
-        scans = (self.num_layers - len(attending)) * self.recurrent.scan_flops() if self.recurrent else 0.0
-        return 6.0 * self.num_active_parameters + scores + scans
+        total = 6.0 * self.num_active_parameters
+        feed_forward = self.find_layer("feed_forward")
+        for layer in range(self.num_layers):
+            share = 0.5 if is_causal and self.attends(layer) else 1.0
+            total += share * self.mixer_of(layer).other_flops(self.of_layer(layer), layer, seq_len)
+            total += feed_forward.other_flops(self, layer, seq_len) if feed_forward else 0.0
+        return total
 
 
 def check_tensor_parallel(
@@ -387,6 +429,8 @@ def check_tensor_parallel(
     Raises:
         ConfigError: heads, channels, vocabulary or, with sequence parallelism, the sequence do not divide.
     """
+    for layer in config.all_layers:
+        layer.check_layout(tp=tp)
     group = RankOf(tp)
     equal_part(config.num_heads, group, what="num_heads")
     key_part(config.num_kv_heads, config.head_dim, group)

@@ -28,7 +28,7 @@ class Placement:
     sums: tuple[str, ...] = ()
     """Groups of ``Layout`` over which the gradient of this shard is partial: ``tp`` for what is replicated
     within a region that sequence parallelism divides, ``kv`` for key and value heads that ranks share,
-    ``mamba`` and ``delta_net`` for the groups or key heads of those layers that they share."""
+    and the names in a mixer's ``shared_heads``."""
     is_owner: bool = True
     """Whether this rank counts and saves the shard, among its holders other than data parallel replicas."""
     is_expert: bool = False

@@ -15,6 +15,7 @@ from tokenmill.executors.named_files import find, is_path, named_files
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.building import build_job, build_recipe
 from tokenmill.recipes.continued import drop_unused_tokenizing, move_partial_models
+from tokenmill.recipes.custom_layers import complete_custom_layers, share_allowed_code
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.external_models import (
     import_encoders,
@@ -106,6 +107,8 @@ PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
     _add_benchmark_jobs,
     # Right after it: from here on the draft has every value that the user wrote.
     apply_pending_overrides,
+    # Before the budget, which counts the parameters of models.
+    complete_custom_layers,
     # Before the passes that add imports, since it sizes every job that it sees and leaves out some.
     _apply_budget,
     # After the budget, which gives the job that sizes the training its hours on GPUs.
@@ -124,6 +127,8 @@ PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
     resolve_input_references,
     # After the imports, whose outputs it reads, and after the references, since a token may look like one.
     _add_new_tokens,
+    # After all passes that add jobs.
+    share_allowed_code,
     # Last, since it builds the configs of the jobs that evaluate, which must have no references left.
     _fetch_named_benchmarks,
 )

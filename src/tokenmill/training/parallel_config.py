@@ -142,6 +142,8 @@ def check(
     model.check_seq_len(
         seq_len, where="seq_len", fix=f"--set jobs.JOB.config.seq_len={model.learned_positions}"
     )
+    for layer in model.all_layers:
+        layer.check_layout(cp=parallel.cp)
     local_ranges(seq_len, parallel.cp, 0, parallel.context_order)
     check_tensor_parallel(
         model,

@@ -113,7 +113,7 @@ class TrainerConfig:
     """Do not count the first token of a document as a label; best_fit never does."""
     mask_documents: bool = added(False)
     """A token attends only to its own document, not to earlier ones in its sequence; positions and the state
-    of Mamba-2 or Gated DeltaNet begin anew in each."""
+    of recurrent layers begin anew in each."""
     num_workers: int = 0
     """Threads per rank that prefetch the next step's batches; 0 disables prefetching. Shards in an object
     store always get at least 16."""

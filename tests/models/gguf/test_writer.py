@@ -16,7 +16,9 @@ from tokenmill.errors import FormatError
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.gguf.table import ARCHITECTURES
 from tokenmill.models.gguf.writer import PACKED, write_gguf
-from tokenmill.models.layer_configs import DeltaNetConfig, ExpertsConfig, LatentConfig, MambaConfig
+from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
+from tokenmill.models.layers.delta_net import DeltaNetConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.tokens.gguf_tokenizer import tokenizer_files

@@ -14,7 +14,8 @@ from rounding import rounding_limit
 
 from tokenmill.errors import FormatError, InputError
 from tokenmill.models.huggingface.convert import HfModel, hf_files
-from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig

@@ -12,7 +12,7 @@ from tokenmill.errors import FormatError
 from tokenmill.models.huggingface.convert import HfModel, hf_files
 from tokenmill.models.huggingface.dequantise import DequantisedWeights
 from tokenmill.models.huggingface.quantise import Gptq, Nf4
-from tokenmill.models.layer_configs import MambaConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 

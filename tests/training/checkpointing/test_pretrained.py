@@ -16,7 +16,7 @@ from tokenmill.executors.job import Job, Piece, Shard, Task
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import load_model
 from tokenmill.models.huggingface.convert import HfModel, hf_files
-from tokenmill.models.layer_configs import MambaConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig

@@ -8,7 +8,8 @@ import torch
 
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.attention import attention
-from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.training.optimization.mup import mup_rules, optimizer_for

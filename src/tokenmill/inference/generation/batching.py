@@ -93,9 +93,9 @@ class Draft(Protocol):
 
 def check_speculation(engine: EngineLike) -> None:
     """Raise ConfigError for a model that cannot roll back a rejected draft token."""
-    if engine.model.config.recurrent is not None:
+    if (mixer := engine.model.config.recurrent) is not None:
         raise ConfigError(
-            "speculative decoding with Mamba-2 or Gated DeltaNet, whose state cannot be rolled back",
+            f"speculative decoding with {mixer.title}, whose state cannot be rolled back",
             where="--draft",
             expected="a model and a draft whose blocks all attend",
             fix="leave out --draft",

@@ -13,8 +13,6 @@ from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.generation.paged_cache import PageMemory
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.gpu.sizes import state_bytes, step_bytes
-from tokenmill.models.attention import Attention
-from tokenmill.models.latent_attention import LatentAttention
 from tokenmill.parallel.collectives import gather_objects
 
 __all__ = ["allocate_cache", "fitting_tokens", "token_bytes"]
@@ -49,7 +47,7 @@ def fitting_tokens(
     num_scored = num_rows * (1 + num_drafts)
     sizes = {"num_tokens": max(num_tokens, num_scored), "num_rows": num_scored, "seq_len": engine.seq_len}
     kept = max(step_bytes(each.model.config, each.stage.dtype.itemsize, **sizes) for each in engines)
-    kept += num_rows * state_bytes(engine.model.config) + int(_MARGIN * total)
+    kept += num_rows * state_bytes(engine.model.config, engine.seq_len) + int(_MARGIN * total)
     if len(engines) > 1:  # the distributions that the draft tokens were sampled from
         kept += 4 * num_scored * engine.vocab_size
     usable = num_rows * -(-engine.seq_len // PAGE_SIZE)
@@ -93,10 +91,5 @@ def allocate_cache(engine: EngineLike, memory: PageMemory) -> None:
 
 def _kv_shapes(engine: EngineLike) -> dict[int, tuple[int, int]]:
     """Layer whose KV cache a local block uses -> its KV heads on this rank, and their width."""
-    config, heads = engine.model.config, {}
-    for module in engine.model.modules():
-        if isinstance(module, LatentAttention):
-            heads[module.layer] = config.num_heads // engine.model.layout.tp.size, config.head_dim
-        elif isinstance(module, Attention):
-            heads[module.layer] = module.num_kv_heads, module.head_dim
-    return heads
+    modules = (getattr(block, "attention", None) for block in engine.model.layers.values())
+    return {each.layer: (each.num_kv_heads, each.head_dim) for each in modules if each is not None}

@@ -35,8 +35,7 @@ def step_bytes(
         num_rows: tokens that get logits: one per sequence, and its draft tokens.
         seq_len: length of the longest sequence.
     """
-    # torch's kernel for float32 needs keys and values for each query head
-    num_heads = config.num_kv_heads + (config.num_heads if value_bytes > 2 or config.latent else 0)
+    num_heads = config.attention_mixer.gathered_heads(config, value_bytes)
     gathered = (
         max(seq_len, MAX_GATHERED_KEYS)
         * 2
@@ -50,9 +49,9 @@ def step_bytes(
     return max(forward, sampling)
 
 
-def state_bytes(config: TransformerConfig) -> int:
-    """Memory of one sequence's states in recurrent layers, in float32."""
-    values = 0 if config.recurrent is None else config.recurrent.num_state_values
+def state_bytes(config: TransformerConfig, seq_len: int = 0) -> int:
+    """Memory of one sequence's states in recurrent layers, in float32; a custom one may grow with it."""
+    values = 0 if config.recurrent is None else config.recurrent.state_values(config, seq_len)
     return 4 * values * sum(not config.attends(layer) for layer in range(config.num_layers))
 
 
@@ -60,15 +59,9 @@ def _token_bytes(config: TransformerConfig, value_bytes: int) -> int:
     """Activations of a token in the widest part of a block."""
     widths = [
         3 * config.shared_kv_mlp_factor * config.intermediate_size,
-        (6 + 3 * config.attention_gate) * config.num_heads * max(config.head_dim, config.full_head_dim),
+        *(each.inference_width(config, value_bytes) for each in config.all_layers),
     ]
     if (experts := config.experts) is not None:
         routed = experts.num_active * (5 * experts.intermediate_size + 4 * config.hidden_size)
         widths.append(routed + 3 * experts.shared_intermediate_size)
-    if (mamba := config.mamba) is not None:
-        widths.append(20 * mamba.num_heads * mamba.head_dim)
-    if (net := config.delta_net) is not None:  # the rule computes in float32
-        widths.append(
-            3 * net.num_channels + 80 * net.num_heads * max(net.key_dim, net.value_dim) // value_bytes
-        )
     return (max(widths) + 3 * config.hidden_size + 3 * config.boundary_size) * value_bytes

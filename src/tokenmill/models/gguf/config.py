@@ -14,8 +14,9 @@ import numpy as np
 import torch
 
 from tokenmill.errors import FormatError
+from tokenmill.models.gguf.mixers import read_mixer
 from tokenmill.models.gguf.table import ARCHITECTURES, Architecture
-from tokenmill.models.layer_configs import DeltaNetConfig, ExpertsConfig, LatentConfig, MambaConfig
+from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
 from tokenmill.models.rope import rotary_frequencies, rotary_magnitude
 from tokenmill.models.transformer_config import TransformerConfig
 
@@ -133,11 +134,8 @@ def read_sizes(metadata: Metadata, shapes: Mapping[str, tuple[int, ...]], *, whe
         "tied_embeddings": "output.weight" not in shapes,
         "intermediate_size": int(metadata.number("feed_forward_length", 0 if architecture.experts else None)),
     }
-    if architecture.has_delta_net:
-        values |= _delta_net(metadata, values["num_layers"])
-    if metadata.architecture == "mamba2":
-        values |= _mamba(metadata)
-    else:
+    values |= read_mixer(metadata, values["num_layers"])
+    if metadata.architecture != "mamba2":
         values |= _heads(metadata, shapes, values["hidden_size"], where)
         values |= _blocks(metadata, architecture, values["num_layers"])
         values |= _experts(metadata, architecture, values["intermediate_size"])
@@ -254,41 +252,6 @@ def _factors(architecture: Architecture, values: Mapping[str, Any]) -> dict[str,
     if values["num_layers"] == architecture.num_layers_of_largest:
         options["attention_scale"] = (values["hidden_size"] // values["num_heads"]) ** -0.5
     return options
-
-
-def _mamba(metadata: Metadata) -> dict[str, Any]:
-    """Sizes of Mamba-2, whose blocks have neither attention nor an MLP."""
-    inner, heads = int(metadata.number("ssm.inner_size")), int(metadata.number("ssm.time_step_rank"))
-    mamba = MambaConfig(
-        num_heads=heads,
-        head_dim=inner // heads,
-        state_size=int(metadata.number("ssm.state_size")),
-        num_groups=int(metadata.number("ssm.group_count")),
-        conv_size=int(metadata.number("ssm.conv_kernel")),
-    )
-    metadata.number("attention.head_count", 0)
-    return {"mamba": mamba, "num_heads": heads, "num_kv_heads": heads, "head_dim": 64}
-
-
-def _delta_net(metadata: Metadata, num_blocks: int) -> dict[str, Any]:
-    """Sizes of Gated DeltaNet and the blocks that attend; blocks for multi-token prediction come last."""
-    width = int(metadata.number("ssm.state_size"))
-    net = DeltaNetConfig(
-        num_heads=int(metadata.number("ssm.time_step_rank")),
-        num_key_heads=int(metadata.number("ssm.group_count")),
-        key_dim=width,
-        value_dim=width,  # as in llama.cpp, whatever ssm.inner_size is
-        conv_size=int(metadata.number("ssm.conv_kernel")),
-    )
-    metadata.number("ssm.inner_size")
-    metadata.items("rope.dimension_sections")  # text has the same position in all sections
-    layers = range(num_blocks - int(metadata.number("nextn_predict_layers", 0)))
-    every = int(metadata.number("full_attention_interval", 4)) or 4
-    recurrent = metadata.items("attention.recurrent_layers") or [(layer + 1) % every for layer in layers]
-    attending = tuple(
-        layer for layer, is_recurrent in zip(layers, recurrent, strict=False) if not is_recurrent
-    )
-    return {"delta_net": net, "num_layers": len(layers), "attention_layers": attending}
 
 
 def _scaling(metadata: Metadata, where: str, *, has_factors: bool) -> dict[str, Any]:

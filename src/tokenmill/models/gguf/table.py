@@ -14,7 +14,7 @@ from torch import Tensor
 
 from tokenmill.models.huggingface.family import Family, Names
 from tokenmill.models.huggingface.tensor_names import TensorPart, row_order
-from tokenmill.models.layer_configs import DeltaNetConfig
+from tokenmill.models.layers.delta_net import DeltaNetConfig
 from tokenmill.models.parameter_shapes import block_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 

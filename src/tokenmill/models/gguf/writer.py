@@ -18,6 +18,7 @@ from torch import Tensor
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.models.gguf.config import FACTORS, LONGROPE_FACTORS, Metadata, read_sizes
 from tokenmill.models.gguf.file import library
+from tokenmill.models.gguf.mixers import mixer_fields, write_mixer
 from tokenmill.models.gguf.table import (
     ARCHITECTURES,
     Architecture,
@@ -27,7 +28,7 @@ from tokenmill.models.gguf.table import (
 )
 from tokenmill.models.huggingface.convert import fold_mup_factors, join_parameters, shapes_of
 from tokenmill.models.huggingface.families import without_training
-from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
+from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.rope import rotary_frequencies, rotary_magnitude
 from tokenmill.models.transformer_config import TransformerConfig
 
@@ -153,9 +154,7 @@ def choose_architecture(config: TransformerConfig, seq_len: int) -> tuple[str, d
     shapes = shapes_of(config)
     nearest: list[str] = []
     for name, architecture in ARCHITECTURES.items():
-        if (name == "mamba2") != (config.mamba is not None):
-            continue
-        if architecture.has_delta_net != (config.delta_net is not None):
+        if mixer_fields(name) != config.mixer_fields:
             continue
         metadata = _metadata(described, name, seq_len)
         try:
@@ -194,16 +193,12 @@ def _metadata(config: TransformerConfig, name: str, seq_len: int) -> dict[str, A
         "feed_forward_length": config.intermediate_size,
         "vocab_size": config.vocab_size,
         "attention.layer_norm_rms_epsilon": config.norm_eps,
-        **(
-            _attention_metadata(config, architecture)
-            if config.mamba is None
-            else _mamba_metadata(config.mamba)
-        ),
+        **(_attention_metadata(config, architecture) if config.mamba is None else {}),
         **{key: getattr(config, field) for key, field in architecture.keys.items()},
     }
     if config.experts is not None:
         values |= _experts_metadata(config.experts, config.num_dense_layers)
-    values |= _delta_net_metadata(config)
+    values |= write_mixer(config)
     if config.rope_scaling in ("linear", "yarn"):
         values |= {"rope.scaling.type": config.rope_scaling, "rope.scaling.factor": config.rope_factor}
     if config.rope_scaling == "yarn":
@@ -267,38 +262,6 @@ def _experts_metadata(experts: ExpertsConfig, num_dense_layers: int) -> dict[str
             "leading_dense_block_count": num_dense_layers,
         }
     return values
-
-
-def _mamba_metadata(mamba: MambaConfig) -> dict[str, Any]:
-    return {
-        # llama.cpp's converter writes 0, but b9222 takes the rows of ssm_in from this key.
-        "attention.head_count": mamba.num_heads,
-        "ssm.conv_kernel": mamba.conv_size,
-        "ssm.inner_size": mamba.inner_size,
-        "ssm.state_size": mamba.state_size,
-        "ssm.time_step_rank": mamba.num_heads,
-        "ssm.group_count": mamba.num_groups,
-    }
-
-
-def _delta_net_metadata(config: TransformerConfig) -> dict[str, Any]:
-    if (net := config.delta_net) is None:
-        return {}
-    pairs = (config.rope_dim or config.head_dim) // 2
-    recurrent = [not config.attends(layer) for layer in range(config.num_layers)]
-    every = [*recurrent, False].index(False) + 1
-    is_regular = recurrent == [(layer + 1) % every > 0 for layer in range(config.num_layers)]
-    return {
-        # Older versions of llama.cpp ignore the list of layers, and without this key assume every fourth.
-        **({"full_attention_interval": every} if is_regular else {}),
-        "ssm.conv_kernel": net.conv_size,
-        "ssm.inner_size": net.inner_size,
-        "ssm.state_size": net.key_dim,
-        "ssm.time_step_rank": net.num_heads,
-        "ssm.group_count": net.num_key_heads,
-        "attention.recurrent_layers": recurrent,
-        "rope.dimension_sections": [(pairs + 2) // 3, (pairs + 1) // 3, pairs // 3, 0],
-    }
 
 
 def _without_unused_window(config: TransformerConfig, seq_len: int) -> TransformerConfig:

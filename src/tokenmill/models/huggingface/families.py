@@ -17,25 +17,25 @@ from tokenmill.models.huggingface import tensor_names
 from tokenmill.models.huggingface.family import SIZES, Family
 from tokenmill.models.huggingface.family_options import (
     read_activation,
-    read_delta_net,
     read_experts,
     read_factors,
     read_latent,
     read_layers,
+    read_mixer,
     read_rope,
     write_activation,
-    write_delta_net,
     write_experts,
     write_factors,
     write_latent,
     write_layers,
+    write_mixer,
     write_rope,
     write_window_rope,
 )
 from tokenmill.models.huggingface.family_table import FAMILIES
 from tokenmill.models.huggingface.layer_sizes import read_layer_sizes, write_layer_sizes
 from tokenmill.models.huggingface.tensor_names import TensorPart
-from tokenmill.models.layer_configs import MambaConfig
+from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.transformer_config import TransformerConfig
 
 __all__ = ["read_config", "tensor_table", "without_training", "write_config"]
@@ -128,7 +128,7 @@ def _read_attention(hf_config: Mapping[str, Any], family: Family, where: str) ->
             **read_factors(hf_config, family),
             **read_latent(hf_config, family),
             **read_layer_sizes(hf_config, family, where),
-            **read_delta_net(hf_config, family, where),
+            **read_mixer(hf_config, family, where),
         }
     )
 
@@ -217,7 +217,7 @@ def _write_attention(config: TransformerConfig, family: Family) -> dict[str, Any
         **write_experts(config, family),
         **write_latent(config, family),
         **write_layer_sizes(config, family),
-        **write_delta_net(config, family),
+        **write_mixer(config, family),
     }
 
 

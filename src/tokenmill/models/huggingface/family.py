@@ -88,6 +88,31 @@ class ExpertNames:
 
 
 @dataclass(frozen=True, kw_only=True)
+class MixerKeys:
+    """Keys of ``config.json`` for a mixer that takes the place of attention in some blocks."""
+
+    field: str
+    """Its field of ``TransformerConfig``."""
+    layer_type: str
+    """Its name in ``layer_types``."""
+    keys: Mapping[str, str]
+    """Size of the mixer -> its key."""
+
+
+_DELTA_NET = MixerKeys(
+    field="delta_net",
+    layer_type="linear_attention",
+    keys={
+        "num_heads": "linear_num_value_heads",
+        "num_key_heads": "linear_num_key_heads",
+        "key_dim": "linear_key_head_dim",
+        "value_dim": "linear_value_head_dim",
+        "conv_size": "linear_conv_kernel_dim",
+    },
+)
+
+
+@dataclass(frozen=True, kw_only=True)
 class Family:
     """Mapping between one HF ``model_type`` and tokenmill; the defaults describe Llama."""
 
@@ -148,3 +173,8 @@ class Family:
     has_root_factors: bool = False
     """The embedding is multiplied by √hidden_size, and scores are divided by √query_pre_attn_scalar."""
     experts: ExpertNames | None = None
+
+    @property
+    def mixer(self) -> MixerKeys | None:
+        """The mixer of the blocks that do not attend, in a family of hybrid models."""
+        return _DELTA_NET if self.has_delta_net else None

@@ -10,7 +10,7 @@ from typing import Any
 
 from tokenmill.errors import FormatError
 from tokenmill.models.huggingface.family import Family
-from tokenmill.models.layer_configs import DeltaNetConfig, ExpertsConfig, LatentConfig
+from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
 from tokenmill.models.transformer_config import TransformerConfig
 
 __all__: list[str] = []
@@ -38,13 +38,6 @@ _ROPE_KEYS = frozenset(
         "long_mscale",
     )
 )
-_DELTA_NET_KEYS = {
-    "num_heads": "linear_num_value_heads",
-    "num_key_heads": "linear_num_key_heads",
-    "key_dim": "linear_key_head_dim",
-    "value_dim": "linear_value_head_dim",
-    "conv_size": "linear_conv_kernel_dim",
-}
 _ACTIVATIONS = {
     "gelu_new": "gelu_tanh",
     "gelu_pytorch_tanh": "gelu_tanh",
@@ -212,34 +205,32 @@ def write_latent(config: TransformerConfig, family: Family) -> dict[str, Any]:
     }
 
 
-def read_delta_net(theirs: Mapping[str, Any], family: Family, where: str) -> dict[str, Any]:
-    """Gated DeltaNet and the blocks that attend instead, if the family has it.
+def read_mixer(theirs: Mapping[str, Any], family: Family, where: str) -> dict[str, Any]:
+    """The mixer of a hybrid model and the blocks that attend instead, if the family has one.
 
     Raises:
         FormatError: a layer type is not supported.
     """
-    if not family.has_delta_net:
+    if (mixer := family.mixer) is None:
         return {}
     num_layers, every = int(theirs["num_hidden_layers"]), int(theirs.get("full_attention_interval") or 4)
     layer_types = theirs.get("layer_types") or [
-        "linear_attention" if layer % every else "full_attention" for layer in range(1, num_layers + 1)
+        mixer.layer_type if layer % every else "full_attention" for layer in range(1, num_layers + 1)
     ]
     return {
-        "delta_net": DeltaNetConfig(**{name: int(theirs[key]) for name, key in _DELTA_NET_KEYS.items()}),
-        "attention_layers": _full_layers(layer_types, "linear_attention", num_layers, where),
+        mixer.field: {name: int(theirs[key]) for name, key in mixer.keys.items()},
+        "attention_layers": _full_layers(layer_types, mixer.layer_type, num_layers, where),
     }
 
 
-def write_delta_net(config: TransformerConfig, family: Family) -> dict[str, Any]:
-    """Keys that ``read_delta_net`` reads."""
-    if not family.has_delta_net or config.delta_net is None:
+def write_mixer(config: TransformerConfig, family: Family) -> dict[str, Any]:
+    """Keys that ``read_mixer`` reads."""
+    if (mixer := family.mixer) is None or mixer.field not in config.mixer_fields:
         return {}
     layers = range(config.num_layers)
     return {
-        **{key: getattr(config.delta_net, name) for name, key in _DELTA_NET_KEYS.items()},
-        "layer_types": [
-            "full_attention" if config.attends(layer) else "linear_attention" for layer in layers
-        ],
+        **{key: getattr(config.recurrent, name) for name, key in mixer.keys.items()},
+        "layer_types": ["full_attention" if config.attends(layer) else mixer.layer_type for layer in layers],
     }
 
 

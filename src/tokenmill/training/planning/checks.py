@@ -115,12 +115,24 @@ def check_training(
     elif start is not None:
         _check_sizes(spec.model, start, prefix, has_vocabulary=not spec.notes)
     if start is None or start.config is not None:
+        warnings += _check_custom_layers(config, spec.model)
         has_new_tokens = start is not None and start.has_new_tokens
         warnings += _check_rules(config, spec.model, prefix, has_new_tokens=has_new_tokens)
     if start is not None and not _extends_positions(spec.model, start):
         fix = f"; to extend its context as the recipe long-context does: --set {prefix}.model.rope_theta=auto"
         warnings += tuple(text + fix for text in positions_warning(start, config.seq_len))
     return Findings(warnings=warnings, refusal=layout_refusal(spec, request.num_tasks, key=key))
+
+
+def _check_custom_layers(config: TrainerConfig, model: TransformerConfig) -> tuple[str, ...]:
+    """Refuse custom layers that fail on the CPU or cannot mask documents, and return warnings."""
+    if not model.named_layers:
+        return ()
+    from tokenmill.models.layers.trial import try_layers  # deferred: it imports torch
+
+    if config.mask_documents and model.recurrent is not None:
+        model.recurrent.require("masks_documents")
+    return try_layers(model)
 
 
 def _check_rules(

@@ -20,7 +20,6 @@ from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import ideal_bubble, simulate
-from tokenmill.training.planning.activations import rule_values
 from tokenmill.training.planning.memory import TrainingLayout
 from tokenmill.training.planning.model_states import chunk_states, sharded_states
 
@@ -29,7 +28,6 @@ __all__ = ["Speed", "speed_of"]
 _LAUNCHES = 24  # kernels of a block's forward pass, fused; twice as many in the backward pass
 _BACKWARD_RATIO = 2.0  # a matmul's backward pass is two matmuls, for the gradients of input and weight
 _BUCKET_BYTES = 200_000_000
-_RING_SLOWDOWN = 1.5  # ring attention runs Triton kernels on tiles instead of the vendor's
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,13 +86,8 @@ def _traffic(layout: TrainingLayout, layer: int) -> dict[str, float]:
     hidden = load.tokens * model.hidden_size * load.short
     regions = 1 + model.has_mlp(layer) + bool(model.per_layer_size) + model.experts_beside_mlp
     tp = 4.0 * regions * hidden * (mesh.tp - 1) / mesh.tp
-    cp = ep = 0.0
-    if mesh.cp > 1 and model.attends(layer):
-        keys = 2 * load.tokens * max(1, model.num_kv_heads // mesh.tp) * model.head_dim
-        cp = (mesh.cp - 1) * keys * 2.0 * load.short + mesh.cp * keys * load.exact
-    elif mesh.cp > 1 and (net := model.delta_net) is not None:
-        maps = load.batch * net.num_heads / mesh.tp * net.key_dim * (net.key_dim + net.value_dim)
-        cp = 2.0 * (mesh.cp - 1) * load.num_context_chunks * maps * load.exact
+    cp = model.mixer_of(layer).context_bytes(model, load) if mesh.cp > 1 else 0.0
+    ep = 0.0
     if mesh.ep > 1 and model.experts is not None and model.has_experts(layer):
         ep = 4.0 * hidden * model.experts.num_active * (mesh.ep - 1) / mesh.ep
     return {"tp": tp, "cp": cp, "ep": ep}
@@ -119,21 +112,8 @@ def _work(layout: TrainingLayout, layer: int) -> tuple[float, float, float]:
     tp = layout.mesh.tp
     tokens = load.tokens
     short = load.short
-    attention = 0.0
-    moved = 9.0 * load.stream * model.hidden_size
-    if model.attends(layer):
-        keys = min(layout.seq_len, model.window(layer) or layout.seq_len)
-        uneven = _RING_SLOWDOWN if layout.mesh.cp > 1 else 1.0
-        if layout.parallel.context_order == "contiguous":
-            uneven *= 2 - 1 / layout.mesh.cp
-        attention = 2.0 * tokens * keys * model.num_heads * model.head_dim / tp * uneven
-        moved += 2.0 * tokens * (model.num_heads + model.num_kv_heads) * model.head_dim / tp
-    elif model.mamba is not None:
-        # the scan moves a 64 x 64 float32 product per head, and 20 times its inner width
-        moved += tokens * (20.0 * model.mamba.inner_size + 4 * 64 * model.mamba.num_heads) / tp
-    elif (net := model.delta_net) is not None:
-        # unfused, in float32, and again in the backward pass; not measured on a GPU
-        moved += tokens * 6.0 * rule_values(net, layout.mesh) * load.exact / short
+    attention, moved = model.mixer_of(layer).forward_work(model, layer, load)
+    moved += 9.0 * load.stream * model.hidden_size
     width = model.intermediate_size
     if model.experts is not None and model.has_experts(layer):
         width = model.experts.num_active * model.experts.intermediate_size

@@ -1,0 +1,33 @@
+"""The modules that the user allows a checkpoint to import, for its custom layers.
+
+An import affects the whole process and cannot be undone, so the permission belongs to the process too.
+"""
+
+from collections.abc import Iterable
+
+from tokenmill.errors import ConfigError
+
+__all__ = ["allow_modules", "is_allowed"]
+
+_allowed: set[str] = set()
+
+
+def allow_modules(names: Iterable[str]) -> None:
+    """Allow modules, and all modules below those that are packages; none is imported yet.
+
+    Raises:
+        ConfigError: one is not the name of a module.
+    """
+    if isinstance(names, str):
+        raise ConfigError("allow_code takes a list", got=repr(names), fix=f"allow_code=[{names!r}]")
+    for name in names:
+        if not all(part.isidentifier() for part in name.split(".")):
+            raise ConfigError(
+                "not the name of a module", where="allow_code", expected="such as mine.layers", got=repr(name)
+            )
+        _allowed.add(name)
+
+
+def is_allowed(module: str) -> bool:
+    """Return whether a module, or a package above it, has been allowed."""
+    return any(f"{module}.".startswith(f"{name}.") for name in _allowed)

@@ -1,0 +1,209 @@
+"""Sizes and costs of attention and of latent attention, as mixers. Imports no torch."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar
+
+from tokenmill.models.layer_configs import LatentConfig
+from tokenmill.models.layers.protocol import BuiltInMixer, load_with_torch
+from tokenmill.models.layers.sizes import (
+    LocalMicrobatch,
+    ParameterShard,
+    SavedBytes,
+    linear_shards,
+    norm_bytes,
+    norm_shards,
+)
+from tokenmill.parallel.parts import RankOf, equal_part, key_part
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+    from tokenmill.models.attention import ForwardContext
+    from tokenmill.models.transformer_config import TransformerConfig
+    from tokenmill.parallel.layout import Layout
+
+__all__ = ["AttentionMixer", "LatentMixer"]
+
+_RING_SLOWDOWN = 1.5  # ring attention runs Triton kernels on tiles instead of the vendor's
+_MAX_SHORT_KEYS = 128  # up to this many keys, the CPU kernel saves all attention weights
+
+
+@dataclass(frozen=True, kw_only=True)
+class AttentionMixer(BuiltInMixer):
+    """Attention with a KV cache; its options are fields of the model's config."""
+
+    module_name: ClassVar[str] = "attention"
+    is_quantisable: ClassVar[bool] = True
+
+    def build(self, config: "TransformerConfig", layer: int, layout: "Layout") -> "nn.Module":
+        """Make this rank's module."""
+        module: nn.Module = load_with_torch("attention").Attention(config, layer, layout)
+        return module
+
+    def mix(self, module: "nn.Module", x_bsh: "Tensor", call: "ForwardContext", layer: int) -> "Tensor":
+        """Give the module the whole context, which has its cache and its attention function."""
+        mixed: Tensor = module(x_bsh, call)
+        return mixed
+
+    def parameter_shards(self, config: "TransformerConfig", layer: int, tp: int) -> Iterator[ParameterShard]:
+        """Yield the parameters of the first of ``tp`` ranks."""
+        ranks = RankOf(tp)
+        width = config.hidden_size
+        queries = equal_part(config.num_heads, ranks, unit=config.head_dim, what="num_heads").length
+        keys = key_part(config.num_kv_heads, config.head_dim, ranks).length
+        own = [(name, keys) for name in config.kv_matrices(layer)]
+        for name, rows in (("query", (1 + config.attention_gate) * queries), *own):
+            yield from linear_shards(name, rows, width, bias=config.qkv_bias)
+        yield from linear_shards("output", width, queries, bias=config.output_bias)
+        for name, rows in (("query", queries), *own[:1]):
+            norm_width = rows if config.qk_norm == "all" else config.head_dim
+            yield from norm_shards(f"{name}_norm", norm_width, is_there=config.qk_norm != "none")
+
+        if config.attention_sinks:
+            heads = equal_part(config.num_heads, ranks, what="num_heads").length
+            yield ParameterShard(name="sinks", shape=(heads,))
+
+    def count_parameters(self, config: "TransformerConfig", layer: int) -> int:
+        """Count matrices, biases, norms and sinks."""
+        has_keys = not config.shares_kv(layer)
+        biases = config.qkv_bias * _qkv_size(config, layer) + config.output_bias * config.hidden_size
+        heads = config.num_heads + has_keys * config.num_kv_heads
+        norms = {"none": 0, "head": 1 + has_keys, "all": heads}[config.qk_norm] * config.head_dim
+        return self.count_active(config, layer) + biases + norms + config.attention_sinks * config.num_heads
+
+    def count_active(self, config: "TransformerConfig", layer: int) -> int:
+        """Count the weights of the projections."""
+        return config.hidden_size * (_qkv_size(config, layer) + config.num_heads * config.head_dim)
+
+    def other_flops(self, config: "TransformerConfig", layer: int, seq_len: int) -> float:
+        """Count the FLOPs of all scores within the window, masked ones included."""
+        return 12.0 * config.num_heads * min(seq_len, config.window(layer) or seq_len) * config.head_dim
+
+    def saved_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> SavedBytes:
+        """Count what attention saves: its input, queries, keys, values, output and log-sum-exp."""
+        tp = load.mesh.tp
+        short = load.short
+        exact = load.exact
+        heads = config.num_heads // tp
+        key_heads = max(1, config.num_kv_heads // tp)
+        query = heads * config.head_dim
+        key = key_heads * config.head_dim
+        is_ring = load.mesh.cp > 1
+        # on a CPU each key head is repeated for its query heads, except in ring attention
+        saved_key = key if load.is_fused or is_ring else query
+        inputs = load.tokens * (config.hidden_size + query + 2 * saved_key) * short
+        products = load.tokens * (query + 2 * key + config.hidden_size) * short
+        result = load.tokens * query * short
+        weights = load.tokens * heads * exact
+        if load.is_by_hand and not is_ring and load.length <= _MAX_SHORT_KEYS:
+            weights *= load.length
+        whole = inputs + result + weights
+        if is_ring:  # its output is ordered by head, so the output projection saves a copy
+            whole += result
+        if load.is_by_hand and not config.learned_positions:
+            whole += _expanded_tables(load, query, key)
+        if not is_ring:
+            products += result + weights
+        elif not load.is_fused:  # unfused ring attention consists of matmuls
+            products += load.batch * heads * int(_ring_steps(load) * load.length**2) * exact
+            products += int(_ring_steps(load) * load.tokens) * query * exact
+        kept = SavedBytes(whole=whole, products=products)
+        if config.attention_gate:  # its sigmoid, and the gated output
+            kept += SavedBytes(whole=2 * result, products=result)
+        if config.qk_norm == "none":
+            return kept
+        return kept + norm_bytes(config.head_dim, load.tokens * (heads + key_heads), load)
+
+    def activation_width(self, config: "TransformerConfig") -> int:
+        """Return the width of all query heads."""
+        return config.num_heads * config.head_dim
+
+    def inference_width(self, config: "TransformerConfig", value_bytes: int) -> int:
+        """Count the values per token of queries, keys, values and outputs, in the widest block."""
+        return (6 + 3 * config.attention_gate) * config.num_heads * max(config.head_dim, config.full_head_dim)
+
+    def gathered_heads(self, config: "TransformerConfig", value_bytes: int) -> int:
+        """Count the heads of keys that a prefill gathers; torch's kernel for float32 repeats them."""
+        return config.num_kv_heads + (config.num_heads if value_bytes > 2 else 0)
+
+    def forward_work(
+        self, config: "TransformerConfig", layer: int, load: LocalMicrobatch
+    ) -> tuple[float, float]:
+        """Return the FLOPs of the causal half of the scores, and the values that RoPE moves."""
+        mesh = load.mesh
+        keys = min(load.seq_len, config.window(layer) or load.seq_len)
+        uneven = _RING_SLOWDOWN if mesh.cp > 1 else 1.0
+        if load.context_order == "contiguous":
+            uneven *= 2 - 1 / mesh.cp
+        flops = 2.0 * load.tokens * keys * config.num_heads * config.head_dim / mesh.tp * uneven
+        return flops, 2.0 * load.tokens * (config.num_heads + config.num_kv_heads) * config.head_dim / mesh.tp
+
+    def context_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> float:
+        """Count the keys and values that go round the ring twice, and their gradients."""
+        mesh = load.mesh
+        keys = 2 * load.tokens * max(1, config.num_kv_heads // mesh.tp) * config.head_dim
+        return (mesh.cp - 1) * keys * 2.0 * load.short + mesh.cp * keys * load.exact
+
+
+@dataclass(frozen=True, kw_only=True)
+class LatentMixer(AttentionMixer):
+    """Multi-head latent attention; its down projections are replicated."""
+
+    latent: LatentConfig
+
+    def build(self, config: "TransformerConfig", layer: int, layout: "Layout") -> "nn.Module":
+        """Make this rank's module."""
+        module: nn.Module = load_with_torch("latent_attention").LatentAttention(config, layer, layout)
+        return module
+
+    def parameter_shards(self, config: "TransformerConfig", layer: int, tp: int) -> Iterator[ParameterShard]:
+        """Yield the parameters of the first of ``tp`` ranks."""
+        latent = self.latent
+        width = config.hidden_size
+        heads = equal_part(config.num_heads, RankOf(tp), what="num_heads").length
+        queries = heads * config.head_dim
+        if latent.query_rank:
+            yield from linear_shards("query_down", latent.query_rank, width)
+            yield from norm_shards("query_down_norm", latent.query_rank, is_there=True)
+            yield from linear_shards("query_up", queries, latent.query_rank)
+        else:
+            yield from linear_shards("query", queries, width)
+        yield from linear_shards("latent", latent.rank + config.rope_dim, width)
+        yield from norm_shards("latent_norm", latent.rank, is_there=True)
+        pair = config.head_dim - config.rope_dim + latent.value_dim
+        yield from linear_shards("key_value", heads * pair, latent.rank)
+        yield from linear_shards("output", width, heads * latent.value_dim)
+
+    def count_parameters(self, config: "TransformerConfig", layer: int) -> int:
+        """Count the matrices, and the norms of the latent vectors."""
+        return self.count_active(config, layer) + self.latent.rank + self.latent.query_rank
+
+    def count_active(self, config: "TransformerConfig", layer: int) -> int:
+        """Count the weights of the projections."""
+        return self.latent.num_matrix_parameters(
+            config.hidden_size,
+            config.num_heads,
+            own=config.head_dim - config.rope_dim,
+            turning=config.rope_dim,
+        )
+
+    def gathered_heads(self, config: "TransformerConfig", value_bytes: int) -> int:
+        """Count the heads of keys that a prefill gathers, with a copy in every dtype."""
+        return config.num_kv_heads + config.num_heads
+
+
+def _qkv_size(config: "TransformerConfig", layer: int) -> int:
+    queries = (1 + config.attention_gate) * config.num_heads
+    return (queries + len(config.kv_matrices(layer)) * config.num_kv_heads) * config.head_dim
+
+
+def _expanded_tables(load: LocalMicrobatch, query: int, key: int) -> int:
+    """Return the bytes of a block's copies of the RoPE tables, one per head."""
+    return 2 * load.length * load.short * (query if query == key else query + key)
+
+
+def _ring_steps(load: LocalMicrobatch) -> float:
+    """Count the ring steps in which the busiest rank attends, in full sets of its queries."""
+    cp = load.mesh.cp
+    return cp if load.context_order == "contiguous" else 1 + (cp - 1) * 0.5

@@ -1,0 +1,143 @@
+"""Building and calling the modules of custom layers.
+
+Models are built on the meta device, where a constructor's initial values are lost. To get them, the whole
+layer is built once more on the CPU, from a seed that depends on the run's seed and the layer's name alone.
+
+Shape letters: B batch, S positions, H hidden_size.
+"""
+
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from tokenmill.custom import blaming, source_of
+from tokenmill.errors import ConfigError
+from tokenmill.models.attention import ForwardContext
+from tokenmill.models.layers.protocol import Layer, Mixer
+from tokenmill.models.recurrent import RecurrentState
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.layout import Layout
+from tokenmill.parallel.parts import Shape
+
+__all__: list[str] = []
+
+
+def instantiate(kind: Layer, config: TransformerConfig, layer: int, layout: Layout) -> nn.Module:
+    """Build a layer's module with its initial values, and with a ``forward`` that checks its result.
+
+    Raises:
+        ConfigError: the layer does not support the layout, or ``build`` fails.
+    """
+    kind.check_layout(tp=layout.tp.size, cp=layout.cp.size)
+    module = _build(kind, config, layer, layout)
+    for prefix, part in module.named_modules():
+        if type(part).__module__.startswith("tokenmill."):  # its constructor leaves the parameters empty
+            continue
+        draws = {
+            name: _Constructed(kind, config, layer, f"{prefix}.{name}".lstrip("."))
+            for name, _ in part.named_parameters(recurse=False)
+        }
+        vars(part)["draws"] = draws | getattr(part, "draws", {})
+    if next(module.buffers(), None) is not None:
+        on_cpu = build_on_cpu(kind, config, layer, layout, seed=layer)
+        for part, source in zip(module.modules(), on_cpu.modules(), strict=True):
+            vars(part)["buffer_values"] = dict(source.named_buffers(recurse=False))
+    place = f"block {layer}" + (f" on rank {layout.everyone.rank}" if layout.everyone.size > 1 else "")
+    module.forward = functools.partial(_checked_forward, kind, place, module.forward)
+    return module
+
+
+def _build(kind: Layer, config: TransformerConfig, layer: int, layout: Layout) -> nn.Module:
+    with blaming(kind, f"building block {layer}", ConfigError):
+        module: object = kind.build(config, layer, layout)
+    if not isinstance(module, nn.Module):
+        raise ConfigError(
+            f"{kind.title}.build returns no module",
+            where=source_of(kind.build),
+            expected="a torch.nn.Module",
+            got=type(module).__name__,
+        )
+    return module
+
+
+def build_on_cpu(
+    kind: Layer, config: TransformerConfig, layer: int, layout: Layout, *, seed: int
+) -> nn.Module:
+    """Build a module with the values that its constructor draws from a seed."""
+    with torch.random.fork_rng(devices=[]), torch.device("cpu"):
+        torch.default_generator.manual_seed(seed)
+        return _build(kind, config, layer, layout)
+
+
+@functools.lru_cache(maxsize=1)  # the parameters of a layer are drawn one after another
+def _whole_module(kind: Layer, config: TransformerConfig, layer: int, seed: int) -> nn.Module:
+    return build_on_cpu(kind, config, layer, Layout.alone(), seed=seed)
+
+
+@dataclass(frozen=True)
+class _Constructed:
+    """Initialiser that gives a parameter the values of its module's constructor."""
+
+    kind: Layer
+    config: TransformerConfig
+    layer: int
+    name_in_layer: str
+    """``draw_box`` gives all parameters of a layer one seed, by leaving this out of their names."""
+
+    def __call__(self, shape: Shape, generator: torch.Generator) -> Tensor:
+        whole = _whole_module(self.kind, self.config, self.layer, generator.initial_seed())
+        return whole.get_parameter(self.name_in_layer).detach()
+
+
+def _checked_forward(
+    kind: Layer, place: str, forward: Callable[..., Any], x: Tensor, **options: Any
+) -> Tensor:
+    try:
+        result = forward(x, **options)
+    except Exception as error:
+        if type(error).__name__ == "_StopRecomputationError":  # torch ends a recomputation early with it
+            raise
+        with blaming(kind, f"{place}, forward at {source_of(forward)}"):
+            raise
+    if not isinstance(result, Tensor) or (result.shape, result.dtype) != (x.shape, x.dtype):
+        raise ConfigError(
+            f"{kind.title} returns a wrong shape or dtype",
+            where=f"{source_of(forward)}, {place}",
+            expected=f"{_describe(x)}, like its input",
+            got=_describe(result),
+        )
+    return result
+
+
+def _describe(value: object) -> str:
+    return f"{list(value.shape)} {value.dtype}" if isinstance(value, Tensor) else f"a {type(value).__name__}"
+
+
+def mix(kind: Mixer, module: nn.Module, x_bsh: Tensor, call: ForwardContext, layer: int) -> Tensor:
+    """Run a mixer's module on whole sequences, on packed documents, or on pieces of cached sequences."""
+    mixed_bsh: Tensor
+    if sequences := call.sequences(layer, x_bsh.shape[1]):
+        pieces = torch.split(x_bsh, [length for length, _ in sequences], dim=1)
+        pairs = zip(pieces, sequences, strict=True)
+        return torch.cat([_continue(kind, module, piece, state) for piece, (_, state) in pairs], dim=1)
+    if call.document_positions is None:
+        mixed_bsh = module(x_bsh)
+    else:
+        kind.require("masks_documents")
+        mixed_bsh = module(x_bsh, positions=call.document_positions.expand(len(x_bsh), -1))
+    return mixed_bsh
+
+
+def _continue(kind: Mixer, module: nn.Module, x_bsh: Tensor, state: RecurrentState) -> Tensor:
+    mixed_bsh: Tensor
+    if kind.keeps_state:
+        mixed_bsh = module(x_bsh, state=state)
+        return mixed_bsh
+    # The inputs so far are a state of any causal layer.
+    state["inputs"] = torch.cat([state["inputs"], x_bsh] if state else [x_bsh], dim=1)
+    mixed_bsh = module(state["inputs"])
+    return mixed_bsh[:, -x_bsh.shape[1] :]

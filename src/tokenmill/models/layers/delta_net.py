@@ -1,0 +1,218 @@
+"""Sizes and costs of Gated DeltaNet, whose module is in ``models.delta_net``. Imports no torch."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar
+
+from tokenmill.errors import ConfigError
+from tokenmill.kernels import DELTA_CHUNK
+from tokenmill.models.layers.protocol import BuiltInMixer, load_with_torch
+from tokenmill.models.layers.sizes import (
+    LocalMicrobatch,
+    ParameterShard,
+    SavedBytes,
+    gated_bytes,
+    linear_shards,
+    norm_bytes,
+)
+from tokenmill.parallel.mesh import Mesh
+from tokenmill.parallel.parts import DimSlice, RankOf, Ranks, equal_part, shared_part
+from tokenmill.values import check_range
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from tokenmill.models.transformer_config import TransformerConfig
+    from tokenmill.parallel.layout import Layout
+
+__all__ = ["DeltaNetConfig", "delta_net_parts"]
+
+EXACT_IN_DELTA_NET = ("a_log", "dt_bias")
+"""Parameters that stay in at least float32."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class DeltaNetConfig(BuiltInMixer):
+    """Sizes of Gated DeltaNet; invalid ones raise ConfigError."""
+
+    module_name: ClassVar[str] = "delta_net"
+    is_quantisable: ClassVar[bool] = True
+
+    num_heads: int
+    """Value heads, N; each has a state."""
+    num_key_heads: int
+    """Heads of queries and keys, G; divides num_heads."""
+    key_dim: int = 128
+    """Width of a query or key head, K."""
+    value_dim: int = 128
+    """Width of a value head, V."""
+    conv_size: int = 4
+    """Kernel size of the causal convolution."""
+
+    def __post_init__(self) -> None:
+        check_range(vars(self), above=0)
+        if self.num_heads % self.num_key_heads:
+            raise ConfigError(
+                "value heads of Gated DeltaNet do not divide among its key heads",
+                where="delta_net.num_key_heads",
+                expected=f"a divisor of num_heads={self.num_heads}",
+                got=str(self.num_key_heads),
+            )
+
+    @property
+    def inner_size(self) -> int:
+        """Width of all value heads."""
+        return self.num_heads * self.value_dim
+
+    @property
+    def num_channels(self) -> int:
+        """Width of queries, keys and values together."""
+        return 2 * self.num_key_heads * self.key_dim + self.inner_size
+
+    @property
+    def num_state_values(self) -> int:
+        """Values that a layer keeps for a sequence: the state, and the last inputs of the convolutions."""
+        return self.inner_size * self.key_dim + self.num_channels * self.conv_size
+
+    def num_matrix_parameters(self, hidden_size: int) -> int:
+        """Parameters of a layer in matrices that multiply each token."""
+        return hidden_size * (self.num_channels + 2 * self.inner_size + 2 * self.num_heads)
+
+    def num_parameters(self, hidden_size: int) -> int:
+        """Parameters of a layer."""
+        vectors = self.num_channels * self.conv_size + 2 * self.num_heads + self.value_dim
+        return self.num_matrix_parameters(hidden_size) + vectors
+
+    def scan_flops(self) -> float:
+        """Operations of the recurrence per trained token, forward and backward: 21 per value of the state.
+
+        One to decay it, and two each to read it for the key, to add to it and to read it for the query; three
+        times that with the backward pass.
+        """
+        return 21.0 * self.inner_size * self.key_dim
+
+    @property
+    def title(self) -> str:
+        """Its name in messages."""
+        return "Gated DeltaNet"
+
+    @property
+    def min_chunk_len(self) -> int:
+        """The convolutions read only the chunk before their own."""
+        return self.conv_size
+
+    def count_parameters(self, config: "TransformerConfig", layer: int) -> int:
+        """Count the parameters of the whole layer."""
+        return self.num_parameters(config.hidden_size)
+
+    def count_active(self, config: "TransformerConfig", layer: int) -> int:
+        """Count the weights of the projections."""
+        return self.num_matrix_parameters(config.hidden_size)
+
+    def other_flops(self, config: "TransformerConfig", layer: int, seq_len: int) -> float:
+        """Count the FLOPs of the recurrence."""
+        return self.scan_flops()
+
+    def activation_width(self, config: "TransformerConfig") -> int:
+        """Return the width of all heads."""
+        return self.inner_size
+
+    def state_values(self, config: "TransformerConfig", seq_len: int) -> int:
+        """Count the values of a sequence's state, which does not grow."""
+        return self.num_state_values
+
+    def build(self, config: "TransformerConfig", layer: int, layout: "Layout") -> "nn.Module":
+        """Make this rank's module."""
+        make = load_with_torch("delta_net").GatedDeltaNet
+        module: nn.Module = make(config.hidden_size, self, config.norm_eps, layout)
+        return module
+
+    @property
+    def shared_heads(self) -> Mapping[str, int]:
+        """Ranks may share a key head."""
+        return {"delta_net": self.num_key_heads}
+
+    def parameter_shards(self, config: "TransformerConfig", layer: int, tp: int) -> Iterator[ParameterShard]:
+        """Yield the parameters of the first of ``tp`` ranks."""
+        width = config.hidden_size
+        keys, values, heads = (part.length for part in delta_net_parts(self, RankOf(tp)))
+        for name in EXACT_IN_DELTA_NET:
+            yield ParameterShard(name=name, shape=(heads,), is_exact=True)
+        for name, rows in {
+            "query": keys,
+            "key": keys,
+            "value": values,
+            "z": values,
+            "a": heads,
+            "b": heads,
+        }.items():
+            yield from linear_shards(name, rows, width)
+        for name, channels in (("conv_q", keys), ("conv_k", keys), ("conv_v", values)):
+            yield ParameterShard(name=f"{name}.weight", shape=(channels, 1, self.conv_size))
+        yield ParameterShard(name="norm.weight", shape=(self.value_dim,))
+        yield from linear_shards("output", width, values)
+
+    def saved_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> SavedBytes:
+        """Count what Gated DeltaNet saves: its input, convolutions, the rule's inputs, norm and gate."""
+        tokens = load.tokens
+        short = load.short
+        exact = load.exact
+        keys, inner, heads = (part.length for part in delta_net_parts(self, RankOf(load.mesh.tp)))
+        channels = 2 * keys + inner
+        width = _rule_width(self, load.mesh)
+        states = load.batch * heads * self.key_dim * width * exact
+        whole = tokens * (config.hidden_size + 3 * channels) * short + 4 * tokens * heads * exact + states
+        if load.mesh.cp > 1:  # the wider values, the reads of the initial state, and the maps of all chunks
+            whole += tokens * heads * self.key_dim * (short + exact)
+            whole += 2 * load.mesh.cp * load.num_context_chunks * states
+        length = min(DELTA_CHUNK, load.length // load.num_context_chunks)
+        inside = tokens * heads * (2 * length + 3 * width + self.key_dim * width // length) * exact
+        products = tokens * (channels + 2 * heads - inner + config.hidden_size) * short + inside
+        gated = norm_bytes(self.value_dim, tokens * heads, load) + gated_bytes(inner, tokens, load)
+        return SavedBytes(whole=whole, products=products) + gated
+
+    def forward_work(
+        self, config: "TransformerConfig", layer: int, load: LocalMicrobatch
+    ) -> tuple[float, float]:
+        """The rule is unfused, in float32, and runs again in the backward pass; not measured on a GPU."""
+        return 0.0, load.tokens * 6.0 * rule_values(self, load.mesh) * load.exact / load.short
+
+    def gradient_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> int:
+        """Count what the backward pass of the rule computes again."""
+        return load.tokens * rule_values(self, load.mesh) * load.exact
+
+    def context_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> float:
+        """Count the bytes of the chunks' affine maps, which all ranks gather."""
+        maps = load.batch * self.num_heads / load.mesh.tp * self.key_dim * (self.key_dim + self.value_dim)
+        return 2.0 * (load.mesh.cp - 1) * load.num_context_chunks * maps * load.exact
+
+    def inference_width(self, config: "TransformerConfig", value_bytes: int) -> int:
+        """Count the values per token that the rule holds, which computes in float32."""
+        return 3 * self.num_channels + 80 * self.num_heads * max(self.key_dim, self.value_dim) // value_bytes
+
+
+def delta_net_parts(config: DeltaNetConfig, ranks: Ranks) -> tuple[DimSlice, DimSlice, DimSlice]:
+    """A tensor parallel rank's key channels, value channels and value heads of Gated DeltaNet.
+
+    Raises:
+        ConfigError: the ranks cannot divide the heads.
+    """
+    what = "delta_net.num_key_heads"
+    keys = shared_part(config.num_key_heads, ranks, unit=config.key_dim, what=what, sums="delta_net")
+    values, heads = (
+        equal_part(config.num_heads, ranks, unit=unit, what="delta_net.num_heads")
+        for unit in (config.value_dim, 1)
+    )
+    return keys, values, heads
+
+
+def rule_values(net: DeltaNetConfig, mesh: Mesh) -> int:
+    """Count the values per token that the backward pass of the chunked delta rule computes again."""
+    width = _rule_width(net, mesh)
+    of_head = 8 * net.key_dim + 5 * width + 6 * DELTA_CHUNK + 2 * net.key_dim * width // DELTA_CHUNK
+    return net.num_heads // mesh.tp * of_head
+
+
+def _rule_width(net: DeltaNetConfig, mesh: Mesh) -> int:
+    """Count the columns of a head's state; context parallelism adds some for the initial state."""
+    return net.value_dim + (net.key_dim if mesh.cp > 1 else 0)

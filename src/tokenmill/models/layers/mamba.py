@@ -1,0 +1,190 @@
+"""Sizes and costs of Mamba-2, whose module is in ``models.mamba``. Imports no torch."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar
+
+from tokenmill.errors import ConfigError
+from tokenmill.kernels import SSD_CHUNK as CHUNK
+from tokenmill.models.layers.protocol import BuiltInMixer, load_with_torch
+from tokenmill.models.layers.sizes import (
+    LocalMicrobatch,
+    ParameterShard,
+    SavedBytes,
+    linear_shards,
+)
+from tokenmill.parallel.parts import RankOf, equal_part, group_part
+from tokenmill.values import check_range
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from tokenmill.models.transformer_config import TransformerConfig
+    from tokenmill.parallel.layout import Layout
+
+__all__ = ["MambaConfig"]
+
+EXACT_IN_MAMBA = ("a_log", "d", "dt_bias")
+"""Parameters that stay in at least float32."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class MambaConfig(BuiltInMixer):
+    """Sizes of Mamba-2; invalid ones raise ConfigError."""
+
+    module_name: ClassVar[str] = "mamba"
+    pre_norm_name: ClassVar[str] = "mamba_norm"
+
+    num_heads: int
+    """Heads, N."""
+    head_dim: int = 64
+    """Width of a head, P."""
+    state_size: int = 128
+    """Width of a head's state, D."""
+    num_groups: int = 1
+    """Groups of heads that share b and c, G; divides num_heads."""
+    conv_size: int = 4
+    """Kernel size of the causal convolution."""
+    min_dt: float = 1e-3
+    """Smallest initial time step."""
+    max_dt: float = 0.1
+    """Largest initial time step."""
+
+    def __post_init__(self) -> None:
+        check_range(vars(self), above=0)
+        if self.num_heads % self.num_groups:
+            raise ConfigError(
+                "heads of Mamba do not divide into groups",
+                where="num_groups",
+                expected=f"a divisor of num_heads={self.num_heads}",
+                got=str(self.num_groups),
+            )
+        if self.min_dt > self.max_dt:
+            raise ConfigError(
+                "the bounds of steps are in the wrong order",
+                where="min_dt",
+                expected=f"at most max_dt={self.max_dt}",
+                got=str(self.min_dt),
+            )
+
+    @property
+    def inner_size(self) -> int:
+        """Width of all heads, F."""
+        return self.num_heads * self.head_dim
+
+    @property
+    def num_state_values(self) -> int:
+        """Values that a layer keeps for a sequence: the state, and the last inputs of the convolutions."""
+        channels = self.inner_size + 2 * self.num_groups * self.state_size
+        return self.inner_size * self.state_size + channels * self.conv_size
+
+    def num_matrix_parameters(self, hidden_size: int) -> int:
+        """Parameters of a layer in matrices that multiply each token."""
+        groups = 2 * self.num_groups * self.state_size
+        return hidden_size * (3 * self.inner_size + groups + self.num_heads)
+
+    def num_parameters(self, hidden_size: int) -> int:
+        """Parameters of a layer."""
+        channels = self.inner_size + 2 * self.num_groups * self.state_size
+        vectors = channels * (self.conv_size + 1) + 3 * self.num_heads + self.inner_size
+        return self.num_matrix_parameters(hidden_size) + vectors
+
+    def scan_flops(self) -> float:
+        """Operations of the recurrence per trained token, forward and backward: 18 per value of the state.
+
+        To decay, to add and to read a value are two operations each, and three times that with the backward
+        pass. The scan over chunks does more of them, as matrix products.
+        """
+        return 18.0 * self.inner_size * self.state_size
+
+    @property
+    def title(self) -> str:
+        """Its name in messages."""
+        return "Mamba-2"
+
+    @property
+    def min_chunk_len(self) -> int:
+        """The convolutions read only the chunk before their own."""
+        return self.conv_size
+
+    def count_parameters(self, config: "TransformerConfig", layer: int) -> int:
+        """Count the parameters of the whole layer."""
+        return self.num_parameters(config.hidden_size)
+
+    def count_active(self, config: "TransformerConfig", layer: int) -> int:
+        """Count the weights of the projections."""
+        return self.num_matrix_parameters(config.hidden_size)
+
+    def other_flops(self, config: "TransformerConfig", layer: int, seq_len: int) -> float:
+        """Count the FLOPs of the recurrence."""
+        return self.scan_flops()
+
+    def activation_width(self, config: "TransformerConfig") -> int:
+        """Return the width of all heads."""
+        return self.inner_size
+
+    def state_values(self, config: "TransformerConfig", seq_len: int) -> int:
+        """Count the values of a sequence's state, which does not grow."""
+        return self.num_state_values
+
+    def build(self, config: "TransformerConfig", layer: int, layout: "Layout") -> "nn.Module":
+        """Make this rank's module."""
+        module: nn.Module = load_with_torch("mamba").Mamba(config.hidden_size, self, config.norm_eps, layout)
+        return module
+
+    @property
+    def shared_heads(self) -> Mapping[str, int]:
+        """Ranks may share a group's b and c."""
+        return {"mamba": self.num_groups}
+
+    def parameter_shards(self, config: "TransformerConfig", layer: int, tp: int) -> Iterator[ParameterShard]:
+        """Yield the parameters of the first of ``tp`` ranks."""
+        width = config.hidden_size
+        ranks = RankOf(tp)
+        groups = group_part(self.num_groups, self.state_size, ranks).length
+        heads = equal_part(self.num_heads, ranks, what="num_heads of Mamba").length
+        inner = heads * self.head_dim
+        yield ParameterShard(name="norm", shape=(inner,))
+        for name in EXACT_IN_MAMBA:
+            yield ParameterShard(name=name, shape=(heads,), is_exact=True)
+        for name, rows in (("z", inner), ("x", inner), ("b", groups), ("c", groups), ("dt", heads)):
+            yield from linear_shards(name, rows, width)
+        for name, channels in (("conv_x", inner), ("conv_b", groups), ("conv_c", groups)):
+            yield ParameterShard(name=f"{name}.weight", shape=(channels, 1, self.conv_size))
+            yield ParameterShard(name=f"{name}.bias", shape=(channels,))
+        yield from linear_shards("output", width, inner)
+
+    def saved_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> SavedBytes:
+        """Count what Mamba-2 saves; if unfused, that includes the intermediate values of its scan."""
+        tp = load.mesh.tp
+        short = load.short
+        exact = load.exact
+        inner = self.inner_size // tp
+        heads = self.num_heads // tp
+        groups = group_part(self.num_groups, 1, RankOf(tp)).length
+        shared = groups * self.state_size
+        tokens = load.tokens
+        hidden = config.hidden_size
+        products = tokens * (2 * inner + 2 * shared + heads + hidden) * short
+        outer = tokens * (hidden + 8 * inner + 4 * shared) * short + tokens * heads * exact
+        state = load.batch * heads * self.head_dim * self.state_size * exact
+        if load.is_fused:
+            inside = tokens * (inner + 2 * shared) * short + tokens * heads * exact + state
+            return SavedBytes(whole=outer + inside, products=products)
+        parts = load.num_context_chunks
+        chunks = parts * -(-load.length // parts // CHUNK)
+        padded = load.batch * chunks * CHUNK
+        scores = padded * CHUNK * (3 * heads + groups)
+        inside = (scores + padded * (4 * inner + 4 * shared + 4 * heads)) * exact + 2 * chunks * state
+        results = (padded * (CHUNK * groups + 2 * inner) + chunks * state // exact) * exact
+        return SavedBytes(whole=outer + inside + tokens * inner * exact, products=products + results)
+
+    def forward_work(
+        self, config: "TransformerConfig", layer: int, load: LocalMicrobatch
+    ) -> tuple[float, float]:
+        """The scan moves a 64 x 64 float32 product per head, and 20 times its inner width."""
+        return 0.0, load.tokens * (20.0 * self.inner_size + 4 * 64 * self.num_heads) / load.mesh.tp
+
+    def inference_width(self, config: "TransformerConfig", value_bytes: int) -> int:
+        """Count the values per token that the scan holds."""
+        return 20 * self.inner_size

@@ -1,0 +1,143 @@
+"""Default shapes, memory and FLOPs of a custom layer, measured on the meta device, which holds no values.
+
+A module whose control flow depends on values cannot run there. It runs on the CPU with a short sequence, and
+its costs are assumed to grow in proportion to the tokens.
+"""
+
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.flop_counter import FlopCounterMode
+
+from tokenmill.errors import TokenmillError
+from tokenmill.models.layers.protocol import Layer
+from tokenmill.models.layers.sizes import ParameterShard
+from tokenmill.models.parameters import exact_names, fill_buffers, initialise, set_dtype
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.collectives import Group
+from tokenmill.parallel.layout import Layout
+
+__all__: list[str] = []
+
+_DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
+_MATMULS = ("mm", "bmm", "addmm", "baddbmm")
+_MAX_CPU_TOKENS = 64
+
+
+@dataclass(frozen=True, kw_only=True)
+class Measurement:
+    """Costs of one forward pass."""
+
+    flops: int
+    saved: int
+    """Bytes saved for the backward pass, without parameters."""
+    products: int
+    """Bytes of the outputs of matmuls, which selective recomputation keeps."""
+    largest: int
+    """Elements of the largest activation."""
+
+
+def build_on_meta(kind: Layer, config: TransformerConfig, layer: int = 0, tp: int = 1) -> nn.Module:
+    """Build the module of the first of ``tp`` ranks, without values and without process groups."""
+    group = Group(rank=0, ranks=tuple(range(tp)), device=torch.device("meta"))
+    layout = Layout.alone() if tp == 1 else replace(Layout.alone(), tp=group)
+    with torch.device("meta"):
+        return kind.instantiate(config, layer, layout)
+
+
+def build_as_trained(kind: Layer, config: TransformerConfig, dtype: torch.dtype) -> nn.Module:
+    """Build a whole module on the CPU, by the steps of a training."""
+    holder = nn.ModuleDict({"layer": set_dtype(build_on_meta(kind, config), dtype)})
+    vars(holder)["config"] = config
+    fill_buffers(holder.to_empty(device="cpu"), torch.device("cpu"))
+    initialise(holder, seed=0)
+    return holder["layer"]
+
+
+@functools.lru_cache(maxsize=256)
+def list_shards(kind: Layer, config: TransformerConfig, tp: int) -> tuple[ParameterShard, ...]:
+    """Return the parameters of the first of ``tp`` ranks."""
+    module = build_on_meta(kind, config, tp=tp)
+    exact = exact_names(module)
+    return tuple(
+        ParameterShard(name=name, shape=tuple(value.shape), is_exact=name in exact)
+        for name, value in module.named_parameters()
+    )
+
+
+@functools.lru_cache(maxsize=1024)
+def measure(
+    kind: Layer, config: TransformerConfig, batch: int, seq_len: int, value_bytes: int
+) -> Measurement:
+    """Measure a forward pass of the whole layer over [batch, seq_len] tokens."""
+    dtype = _DTYPES[value_bytes]
+    shape = (batch, seq_len, config.hidden_size)
+    module = set_dtype(build_on_meta(kind, config), dtype)
+    try:
+        return _run(module, torch.empty(shape, dtype=dtype, device="meta"))
+    except TokenmillError:  # a real fault shows again on the CPU
+        length = min(seq_len, _MAX_CPU_TOKENS)
+        found = _run(build_as_trained(kind, config, dtype), random_inputs(config, 1, length, dtype))
+        return Measurement(**{name: value * batch * seq_len // length for name, value in vars(found).items()})
+
+
+@functools.lru_cache(maxsize=64)
+def count_state(kind: Layer, config: TransformerConfig, seq_len: int) -> int:
+    """Count the values in the state of a mixer that keeps one, after ``seq_len`` tokens."""
+    state: dict[str, Tensor] = {}
+    try:
+        build_on_meta(kind, config)(torch.empty(1, seq_len, config.hidden_size, device="meta"), state=state)
+    except TokenmillError:
+        state.clear()
+        inputs = random_inputs(config, 1, min(seq_len, _MAX_CPU_TOKENS), torch.float32)
+        build_as_trained(kind, config, torch.float32)(inputs, state=state)
+    return sum(value.numel() for value in state.values())
+
+
+def random_inputs(config: TransformerConfig, batch: int, seq_len: int, dtype: torch.dtype) -> Tensor:
+    """Return the same standard normal values [batch, seq_len, hidden_size] in every call."""
+    generator = torch.Generator().manual_seed(0)
+    return torch.randn(batch, seq_len, config.hidden_size, generator=generator).to(dtype)
+
+
+class _Outputs(TorchDispatchMode):
+    """Records the sizes of the activations that operations return."""
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]  # torch's
+        self.products = 0
+        self.largest = 0
+
+    def __torch_dispatch__(
+        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if isinstance(result, Tensor) and not getattr(func, "is_view", False):
+            self.largest = max(self.largest, result.numel())
+            self.products += result.nbytes if func.__name__.partition(".")[0] in _MATMULS else 0
+        return result
+
+
+def _run(module: nn.Module, inputs: Tensor) -> Measurement:
+    # Storages are compared as objects, since on the meta device they have no addresses.
+    own = {value.untyped_storage() for value in (*module.parameters(), *module.buffers())}
+    saved = set()
+
+    def keep(value: Tensor) -> Tensor:
+        saved.add(value.untyped_storage())
+        return value
+
+    hooks = torch.autograd.graph.saved_tensors_hooks(keep, lambda value: value)
+    with torch.enable_grad(), hooks, FlopCounterMode(display=False) as counter, _Outputs() as outputs:
+        module(inputs.requires_grad_())
+    return Measurement(
+        flops=counter.get_total_flops(),
+        saved=sum(storage.nbytes() for storage in saved - own),
+        products=outputs.products,
+        largest=outputs.largest,
+    )

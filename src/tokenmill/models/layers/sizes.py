@@ -1,0 +1,130 @@
+"""The terms in which layers state their sizes: shards of parameters, and bytes of activations. No torch."""
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from tokenmill.models.dtypes import Dtype, bytes_of, exact_bytes
+from tokenmill.parallel.mesh import Mesh
+from tokenmill.parallel.parts import Shape
+
+__all__ = ["LocalMicrobatch", "ParameterShard", "SavedBytes", "gated_bytes", "norm_bytes"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ParameterShard:
+    """Part of a parameter that a rank holds."""
+
+    name: str
+    shape: Shape
+    """Local shape."""
+    is_exact: bool = False
+    """It stays in at least float32."""
+    is_expert: bool = False
+    """Its data parallel ranks are those with the same experts."""
+    is_tied: bool = False
+    """It is a copy of the embedding."""
+
+    @property
+    def size(self) -> int:
+        """Number of local elements."""
+        return math.prod(self.shape)
+
+
+def linear_shards(name: str, rows: int, columns: int, *, bias: bool = False) -> Iterator[ParameterShard]:
+    """Yield the weight of a linear layer, and its bias if it has one."""
+    yield ParameterShard(name=f"{name}.weight", shape=(rows, columns))
+    if bias:
+        yield ParameterShard(name=f"{name}.bias", shape=(rows,))
+
+
+def norm_shards(name: str, width: int, *, is_there: bool) -> Iterator[ParameterShard]:
+    """Yield the weight of a norm, if the model has that norm."""
+    if is_there:
+        yield ParameterShard(name=f"{name}.weight", shape=(width,))
+
+
+@dataclass(frozen=True, kw_only=True)
+class LocalMicrobatch:
+    """A microbatch as one rank sees it, assuming balanced expert routing."""
+
+    mesh: Mesh
+    batch: int
+    seq_len: int
+    """Tokens per sequence, before context parallel sharding."""
+    dtype: Dtype
+    sequence_parallel: bool = False
+    """Whether the residual stream is sharded over tensor parallel ranks."""
+    context_order: str = "zigzag"
+    """Split of sequences over context parallel ranks."""
+    is_fused: bool = True
+    """Whether the fused GPU kernels run."""
+    is_gpu: bool = False
+    """Whether the rank has a GPU; this matters only if they do not."""
+
+    @property
+    def is_cpu(self) -> bool:
+        """Whether the kernels for CPUs run."""
+        return not (self.is_fused or self.is_gpu)
+
+    @property
+    def short(self) -> int:
+        """Bytes per element of ``dtype``."""
+        return bytes_of(self.dtype)
+
+    @property
+    def exact(self) -> int:
+        """Bytes per element held in at least float32."""
+        return exact_bytes(self.dtype)
+
+    @property
+    def is_by_hand(self) -> bool:
+        """Whether the CPU kernels with hand-written backward passes run."""
+        return self.is_cpu and self.short == self.exact
+
+    @property
+    def length(self) -> int:
+        """Local sequence length."""
+        return self.seq_len // self.mesh.cp
+
+    @property
+    def num_context_chunks(self) -> int:
+        """Contiguous pieces of a sequence that a rank has."""
+        return 2 if self.mesh.cp > 1 and self.context_order == "zigzag" else 1
+
+    @property
+    def tokens(self) -> int:
+        """Tokens in a tensor parallel region."""
+        return self.batch * self.length
+
+    @property
+    def stream(self) -> int:
+        """Local tokens of the residual stream."""
+        return self.tokens // (self.mesh.tp if self.sequence_parallel else 1)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SavedBytes:
+    """Activation bytes of one part of a model."""
+
+    whole: int = 0
+    """Saved without recomputation."""
+    products: int = 0
+    """Saved under selective recomputation: outputs of matmuls and of torch's attention."""
+
+    def __add__(self, other: "SavedBytes") -> "SavedBytes":
+        return SavedBytes(whole=self.whole + other.whole, products=self.products + other.products)
+
+
+def norm_bytes(width: int, rows: int, load: LocalMicrobatch) -> SavedBytes:
+    """A norm saves its input and one value per row; under autograd, an upcast and a normalised input."""
+    numel = rows * width
+    if load.is_fused or load.is_by_hand:
+        return SavedBytes(whole=numel * load.short + rows * load.exact)
+    return SavedBytes(whole=numel * (load.exact + load.short) + rows * load.exact)
+
+
+def gated_bytes(width: int, rows: int, load: LocalMicrobatch) -> SavedBytes:
+    """Count what a gated unit saves: gate, up projection and product; if unfused, also the SiLU."""
+    whole = rows * width * load.short * (3 if load.is_fused else 4)
+    return SavedBytes(whole=whole, products=rows * width * load.short * 2)
