@@ -123,11 +123,13 @@ def examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     ):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests/examples").symlink_to(ROOT / "tests/examples")
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setattr("tokenmill.data.trained.language_id.obtain", lambda **_: False)  # no network
     yield
-    own = {path.stem for path in tmp_path.iterdir()}
+    own = {path.stem for path in tmp_path.iterdir()} - {"tests"}
     for name in [name for name in sys.modules if name.partition(".")[0] in own]:
         del sys.modules[name]  # other tests expect that there is no such module
 
@@ -222,6 +224,14 @@ def test_the_examples_of_blocks_run(tmp_path: Path) -> None:
     dropped = {key: count for key, count in counters.items() if "/dropped/" in key}
     assert sorted(key.split("/")[-1] for key in dropped) == ["lorem_ipsum", "too_short"]
     assert python(tmp_path, "try_block.py") == "0 {'too_few_words': 1}\n"
+
+
+def test_the_page_on_own_models_quotes_the_example_package() -> None:
+    files = [path for path in (ROOT / "tests/examples").rglob("*") if path.suffix in (".py", ".yaml")]
+    sources = [" ".join(path.read_text().split()) for path in files]
+    blocks = re.findall(r"```(?:python|yaml)\n(.*?)```", PAGES["docs/own-model.md"], re.DOTALL)
+    assert blocks
+    assert [each for each in blocks if not any(" ".join(each.split()) in text for text in sources)] == []
 
 
 def anchor(heading: str) -> str:

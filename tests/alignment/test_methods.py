@@ -26,10 +26,12 @@ from lib.alignment_jobs import (
 from tokenmill import checkpoint
 from tokenmill.alignment.comparison import summary
 from tokenmill.alignment.preferences import reference
+from tokenmill.alignment.preferences.dpo import DpoConfig
 from tokenmill.errors import ConfigError, FormatError, IdentityError, InputError, JobError, TrainingError
 from tokenmill.executors.job import Sharding, TaskStopped
 from tokenmill.executors.training_status import read_training_statuses
 from tokenmill.models.presets import preset
+from tokenmill.values import build
 
 ROOT = Path(__file__).parents[2]
 MERGE = "tokenmill.alignment.adapters.run_merge"
@@ -52,6 +54,36 @@ def test_preferences_are_learnt(method, small, tmp_path):
     assert last["heldout_accuracy"] >= 0.9
     if method == "dpo":  # the policy is the reference
         assert first["loss"] == pytest.approx(0.693147, abs=1e-5)
+
+
+@pytest.mark.slow_except("sigmoid")
+@pytest.mark.parametrize("name", ["sigmoid", "simpo"])
+def test_a_custom_preference_loss_equals_the_built_in_one(name, small, tmp_path):
+    custom = {"kind": f"custom_training.{name.title()}"} | ({"beta": 0.1} if name == "sigmoid" else {})
+    options = {
+        "dtype": "float64",
+        "optimizer": {"kind": "torch.optim.Adafactor"},
+        "schedule": {"kind": "own_ideas.training.PowerDecay"},
+    }
+    ours = trained("dpo", small, tmp_path / "custom", loss=custom, **options)
+    torch.testing.assert_close(
+        weights(ours), weights(trained("dpo", small, tmp_path / "a", loss=name, **options))
+    )
+    assert metrics_of(ours)[-1]["learning_rate"] == pytest.approx(0.01 / 3**0.5)
+
+
+def test_the_preference_loss_of_the_manual_learns(small, tmp_path):
+    first, *_, last = metrics_of(
+        trained("dpo", small, tmp_path, loss={"kind": "own_ideas.preferences.Exponential"})
+    )
+    assert first["loss"] == pytest.approx(1, abs=1e-5)  # the policy is the reference
+    assert last["loss"] < 1
+
+
+def test_a_preference_loss_of_a_wrong_shape_is_refused_with_its_config():
+    loss = {"kind": "custom_training.Sigmoid", "beta": 0.1, "per_token": True}
+    with pytest.raises(ConfigError, match=r"one number for a pair\n.*custom_training.py line"):
+        build(DpoConfig, {"loss": loss}, "mine.yaml")
 
 
 @pytest.mark.slow_except("grpo", "ppo")

@@ -17,6 +17,7 @@ from tokenmill.training.training_loop import train
 from tokenmill.values import plain
 
 IDEAS = {
+    "model": plain(replace(MODEL, tied_embeddings=False)),
     "optimizer": {"kind": "own_ideas.training.Lion", "options": {"betas": [0.8, 0.9]}},
     "losses": [{"kind": "own_ideas.training.ConfidencePenalty", "weight": 0.3}],
     "schedule": {"shape": {"kind": "own_ideas.training.PowerDecay"}, "warmup_steps": 2},

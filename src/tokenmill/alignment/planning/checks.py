@@ -25,7 +25,8 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
         FormatError: the tokenizer or a file of examples is damaged, or the model can have no adapter.
     """
     warnings = [*_check_lora(config, request), *_check_rules(config, request)]
-    warnings += check_optimizer(config.optimizer) if isinstance(config, TuningConfig) else ()
+    with naming_job(request.job):
+        warnings += check_optimizer(config.optimizer) if isinstance(config, TuningConfig) else ()
     tokenizer = tokenizer_at(request.origins.get("tokenizer"))
     if tokenizer is None:
         return Findings(warnings=tuple(warnings))

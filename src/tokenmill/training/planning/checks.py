@@ -10,7 +10,7 @@ from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.continued import check_tensors, describe_changes, refuse_state_of_weights
-from tokenmill.models.origins import KnownModel, model_at, positions_warning, token_inputs
+from tokenmill.models.origins import KnownModel, model_at, naming_job, positions_warning, token_inputs
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
@@ -106,13 +106,10 @@ def check_training(
     if config.start == "state" and "checkpoint" in origins:
         _check_state(origins["checkpoint"], prefix)
     warnings = _check_tokenizer(config, found, start, request.job) if start else ()
-    warnings += check_optimizer(config.optimizer)
+    warnings += _check_classes(config, found[0][1].size if found else 0, request.job)
     if found:
         _check_vocabulary(config, found[0][1], start, prefix)
     if SIZE in origins and SIZE not in names:  # another job chooses model and batch
-        measure_losses(
-            config.losses, preset(config.preset, found[0][1].size if found else 256), cp=config.parallel.cp
-        )
         return Findings(warnings=warnings)
     spec = resolve_spec(config, request, tokenizer=found[0][1] if found else None)
     if start is not None and start.config is not None:
@@ -140,6 +137,15 @@ def _check_custom_layers(config: TrainerConfig, model: TransformerConfig) -> tup
     if config.mask_documents and model.recurrent is not None:
         model.recurrent.require("masks_documents")
     return try_layers(model)
+
+
+def _check_classes(config: TrainerConfig, vocab_size: int, job: str) -> tuple[str, ...]:
+    """Try a custom optimizer and custom losses, also if only the job will know the model."""
+    with naming_job(job):
+        if config.losses and (config.model or vocab_size):
+            model = config.model or preset(config.preset, vocab_size)
+            measure_losses(config.losses, model, cp=config.parallel.cp)
+        return check_optimizer(config.optimizer)
 
 
 def _check_rules(
