@@ -10,7 +10,9 @@ from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.continued import check_tensors, describe_changes, refuse_state_of_weights
+from tokenmill.models.layers.named import BASES
 from tokenmill.models.origins import KnownModel, model_at, positions_warning, token_inputs
+from tokenmill.models.presets import PRESETS
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
 from tokenmill.tokens.special import END_TOKEN
@@ -106,7 +108,9 @@ def check_training(
     if found:
         _check_vocabulary(config, found[0][1], start, prefix)
     if SIZE in origins and SIZE not in names:  # another job chooses model and batch
-        return Findings(warnings=warnings)
+        layers = {name: values for name, values in (config.model_changes or {}).items() if name in BASES}
+        model = config.model or dataclasses.replace(PRESETS[TrainerConfig.preset], **layers)
+        return Findings(warnings=warnings + _check_custom_layers(config, model))
     spec = resolve_spec(config, request, tokenizer=found[0][1] if found else None)
     if start is not None and start.config is not None:
         warnings += _check_changes(config, spec.model, start, prefix)

@@ -1,0 +1,236 @@
+"""Custom layers: equal on all layouts, planned within a tenth, decoded as they are trained, and checked."""
+
+import inspect
+import re
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sample_layers
+import torch
+from compare.plan_measure import Setting, compare
+from lib import parity_runs
+from lib.parity_runs import FOUR_RANKS, MODELS, MUON_AND_MASKS, PLAIN, TWO_RANKS
+from lib.ranks import pool, succeeded
+
+from tokenmill import allowed_code
+from tokenmill.allowed_code import allow_modules
+from tokenmill.errors import ConfigError, FormatError, TokenmillError
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import Engine
+from tokenmill.inference.generation.decoding import Prompt
+from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.gpu.sizes import state_bytes
+from tokenmill.inference.requests import ScoreRequest
+from tokenmill.models.huggingface.families import family_of
+from tokenmill.models.layers.trial import try_layers
+from tokenmill.models.parameters import initialise
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.collectives import World
+from tokenmill.parallel.layout import Layout
+from tokenmill.parallel.mesh import Mesh
+from tokenmill.training.parallel_config import ParallelConfig, check
+
+BASE = replace(MODELS["llama tied"], num_layers=3)
+PER_TOKEN: dict[str, Any] = {
+    "feed_forward": {"kind": "sample_layers.SquaredRelu"},
+    "norm": {"kind": "sample_layers.Tanh"},
+}
+CUSTOM = {
+    "convolution": replace(BASE, mixer={"kind": "own_ideas.layers.ShortConvolution"}, attention_layers=(1,)),
+    "nothing stated": replace(BASE, mixer={"kind": "sample_layers.Mean"}, **PER_TOKEN),
+    "documents": replace(BASE, mixer={"kind": "sample_layers.DocumentMean"}),
+    "per token": replace(BASE, **PER_TOKEN),
+    "routed": replace(BASE, feed_forward={"kind": "sample_layers.Routed"}),
+}
+MODULES = ["own_ideas", "sample_layers"]
+LAYOUTS = TWO_RANKS | FOUR_RANKS
+
+
+@pytest.fixture(autouse=True)
+def allowed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(allowed_code, "_allowed", set())
+    allow_modules(MODULES)
+
+
+def faulty(fault: str, name: str = "Faulty") -> TransformerConfig:
+    return replace(BASE, mixer={"kind": f"sample_layers.{name}", "fault": fault})
+
+
+@pytest.mark.slow_except("nothing stated-fsdp")
+@pytest.mark.parametrize(
+    ("model", "layout"),
+    [
+        ("convolution", "fsdp pp2"),
+        ("convolution", "fsdp pp2 interleaved"),
+        ("nothing stated", "fsdp"),
+        ("nothing stated", "fsdp pp2"),
+        ("documents", "zero2"),
+        ("per token", "tp"),
+        ("per token", "tp+sp"),
+        ("per token", "cp-zigzag"),
+    ],
+)
+def test_ranks_compute_what_one_process_computes(model: str, layout: str) -> None:
+    config, case = CUSTOM[model], LAYOUTS[layout]
+    variant = MUON_AND_MASKS if model == "documents" else PLAIN
+    arguments = (config, case.parallel, 3, torch.float64, variant)
+    ranks = pool(case.mesh.world_size)
+    traces = succeeded(ranks.run(sample_layers.on_rank, parity_runs.train, *arguments, mesh=case.mesh))
+    found = parity_runs.compare(traces, parity_runs.alone(config, 3, torch.float64, variant))
+    assert max(vars(found).values()) < 1e-11, found
+
+
+@pytest.mark.slow_except("convolution-float32-none")
+@pytest.mark.parametrize(
+    ("model", "dtype", "recompute"),
+    [
+        ("convolution", "float32", "none"),
+        ("convolution", "bfloat16", "none"),
+        ("convolution", "float32", "selective"),
+        ("convolution", "float32", "full"),
+        ("nothing stated", "float32", "none"),
+        ("routed", "float32", "none"),
+    ],
+)
+def test_a_rank_holds_what_is_planned(model: str, dtype: str, recompute: Any) -> None:
+    world = World(rank=0, mesh=Mesh(), device=torch.device("cpu"), store=None, timeout_seconds=1)
+    setting = Setting(model=CUSTOM[model], parallel=ParallelConfig(recompute=recompute), dtype=dtype)
+    found = compare(world, setting)
+    assert found is not None
+    assert found.measured == found.estimated
+    [(measured, estimated)] = found.activations
+    assert estimated == pytest.approx(measured, rel=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("model", "layout"), [("convolution", "fsdp pp2"), ("per token", "tp+sp")])
+def test_all_ranks_hold_what_is_planned(model: str, layout: str) -> None:
+    case = LAYOUTS[layout]
+    setting = Setting(model=CUSTOM[model], parallel=replace(case.parallel, recompute="none"))
+    ranks = succeeded(pool(case.mesh.world_size).run(sample_layers.on_rank, compare, setting, mesh=case.mesh))
+    for rank in filter(None, ranks):
+        assert rank.measured == rank.estimated
+        for measured, estimated in rank.activations:
+            assert estimated == pytest.approx(measured, rel=0.1)
+
+
+def test_sizes_and_flops_by_hand() -> None:
+    config, width = CUSTOM["convolution"], BASE.hidden_size
+    assert config.mixer_of(0).count_active(config, 0) == 4 * width**2 + 3 * width
+    assert config.mixer_of(0).other_flops(config, 0, 100) == 0
+    assert state_bytes(config, 100) == 4 * 2 * 2 * width
+    config = CUSTOM["nothing stated"]
+    assert config.mixer_of(0).other_flops(config, 0, 100) == 6 * 100 * width
+    assert state_bytes(config, 100) == 4 * 3 * 100 * width
+    for config in CUSTOM.values():
+        assert config.num_parameters == sum(each.numel() for each in Transformer(config).parameters())
+
+
+def test_initial_values_are_the_constructors_under_the_runs_seed() -> None:
+    model = Transformer(CUSTOM["nothing stated"])
+    first = {name: value.clone() for name, value in model.named_parameters()}
+    assert first["layers.0.mixer.gain"].unique().tolist() == [0.25]
+    assert torch.equal(model.get_buffer("layers.0.mixer.ramp"), torch.linspace(1, 2, BASE.hidden_size))
+    assert not torch.equal(first["layers.0.mlp_norm.weight"], first["layers.0.attention_norm.weight"])
+    name = "layers.0.mixer.value.weight"
+    initialise(model, seed=1)
+    assert not torch.equal(model.get_parameter(name), first[name])
+    initialise(model, seed=0)
+    assert torch.equal(model.get_parameter(name), first[name])
+
+
+@pytest.mark.parametrize("name", ["convolution", "nothing stated"])
+def test_decoding_and_scoring_equal_whole_forward_passes(name: str) -> None:
+    config = replace(CUSTOM[name], tied_embeddings=False)
+    model = Transformer.from_tensors(config, Transformer(config).state_dict())
+    engine = Engine(model, EngineConfig(device="cpu", dtype="float64", seq_len=32, batch_tokens=4))
+    prompts = [(5, 9, 2, 77, 31, 8), (4,)]
+    outputs = engine.generate(
+        [Prompt(name=str(ids), ids=ids) for ids in prompts],
+        max_new_tokens=5,
+        sampling=SamplingConfig(temperature=0.0),
+        num_samples=2,
+    )
+    for prompt, samples in zip(prompts, outputs, strict=True):
+        new = tuple(samples[0].ids)
+        assert tuple(samples[1].ids) == new
+        logits = model.logits(model(torch.tensor([prompt + new])))[0, len(prompt) - 1 : -1]
+        assert tuple(logits.argmax(-1).tolist()) == new
+        [(score,)] = engine.loglikelihood([ScoreRequest(context=prompt, continuations=(new,))])
+        assert score.logprob == pytest.approx(logits.log_softmax(-1).amax(-1).sum().item(), rel=1e-12)
+
+
+@pytest.mark.parametrize("name", CUSTOM)
+def test_good_layers_pass_the_trial(name: str) -> None:
+    assert try_layers(CUSTOM[name]) == ()
+
+
+@pytest.mark.parametrize(
+    ("config", "message"),
+    [
+        (faulty("shape"), "raised RuntimeError"),
+        (faulty("narrow"), r"wrong shape(.|\n)*expected: \[2, 12, 24\](.|\n)*got: \[2, 12, 23\]"),
+        (faulty("raises"), "raised ValueError"),
+        (faulty("counter"), "keeps state that it does not declare"),
+        (faulty("buffer"), r"keeps state that it does not declare(.|\n)*changes seen"),
+        (faulty("future"), "reads later tokens"),
+        (faulty("batch"), "mixes the sequences"),
+        (faulty("dropout"), "draws random numbers"),
+        (faulty("in place"), "changes its input"),
+        (faulty("empty"), "without initial values"),
+        (faulty("loose"), "neither a parameter nor a buffer"),
+        (faulty("alias"), "under two names"),
+        (faulty("sizes"), "differ from block to block"),
+        (faulty("past", "FaultyState"), "piece by piece"),
+        (faulty("state in place", "FaultyState"), "changes its state in place"),
+        (faulty("past", "FaultyMasks"), "lets one document reach the next"),
+        (replace(BASE, norm={"kind": "sample_layers.MixingNorm"}), "reads other tokens"),
+        (replace(BASE, norm={"kind": "sample_layers.Mean"}), "is not a Norm"),
+    ],
+)
+def test_the_trial_names_a_mistake_with_file_and_line(config: TransformerConfig, message: str) -> None:
+    with pytest.raises(ConfigError, match=message) as caught:
+        try_layers(config)
+    assert re.search(r"sample_layers\.py line \d+", caught.value.where)
+
+
+def test_an_exception_on_one_rank_names_its_line_block_and_rank() -> None:
+    layout = Layout.alone()
+    layout = replace(layout, everyone=replace(layout.everyone, rank=1, ranks=(0, 1)))
+    lines = inspect.getsource(sample_layers).splitlines()
+    line = 1 + next(number for number, text in enumerate(lines) if "my mistake" in text)
+    with pytest.raises(TokenmillError, match=rf"sample_layers\.py line {line}, block 0 on rank 1"):
+        Transformer(faulty("rank"), layout)(torch.tensor([[1, 2]]))
+
+
+@pytest.mark.parametrize(("axis", "message"), [("tp", "tensor parallelism"), ("cp", "context parallelism")])
+def test_layouts_that_a_layer_does_not_state_are_refused(axis: str, message: str) -> None:
+    parallel = ParallelConfig(tp=2) if axis == "tp" else ParallelConfig(cp=2)
+    with pytest.raises(ConfigError, match=rf"does not support {message}(.|\n)*layers\.py line"):
+        check(parallel, CUSTOM["convolution"], seq_len=16, num_microbatches=[])
+
+
+def test_export_and_quantisation_are_refused() -> None:
+    with pytest.raises(FormatError, match="ShortConvolution"):
+        family_of(CUSTOM["convolution"])
+    with pytest.raises(ConfigError, match="custom layer"):
+        Engine(Transformer(CUSTOM["routed"]), EngineConfig(device="cpu", weights="int8"))
+
+
+def test_only_allowed_modules_are_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "not_yet_trusted.py").write_text("from sample_layers import Mean\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    config = replace(BASE, mixer={"kind": "not_yet_trusted.Mean"})
+    allow_modules(["not_yet"])
+    with pytest.raises(ConfigError, match="--allow-module not_yet_trusted"):
+        Transformer(config)
+    assert "not_yet_trusted" not in sys.modules
+    allow_modules(["not_yet_trusted"])
+    assert isinstance(Transformer(config).get_submodule("layers.0.mixer"), sample_layers.MeanModule)
+    del sys.modules["not_yet_trusted"]
+    with pytest.raises(ConfigError, match="is not a Mixer"):
+        Transformer(replace(BASE, mixer={"kind": "pathlib.Path"}))

@@ -1,0 +1,118 @@
+"""Custom layers in recipes and commands: what is allowed, what is refused before the queue, and a whole run."""
+
+import json
+import os
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from tokenmill import allowed_code, recipes
+from tokenmill.cli import app
+from tokenmill.errors import ConfigError
+
+EXAMPLE = Path(__file__).parents[1] / "examples" / "own_ideas"
+RECIPE = str(EXAMPLE / "layers.yaml")
+TRAIN = "jobs.train.config"
+MIXER = f"{TRAIN}.model_changes.mixer"
+QUOTED = """model_changes:
+  mixer: {kind: own_ideas.layers.ShortConvolution, size: 4}
+  attention_layers: [1]
+"""
+
+
+@pytest.fixture
+def documents(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.setattr(allowed_code, "_allowed", set())
+    rows = [
+        {"id": str(n), "text": f"Story {n}: " + "the quick brown fox jumps over the dog. " * 9}
+        for n in range(40)
+    ]
+    (tmp_path / "texts.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return f"inputs.documents={tmp_path}/texts.jsonl"
+
+
+def test_a_named_class_is_allowed_in_all_jobs_and_its_defaults_are_recorded(documents: str) -> None:
+    recipe = recipes.load_recipe(RECIPE, [documents, f"{MIXER}={{kind: own_ideas.layers.ShortConvolution}}"])
+    assert {job.allow_code for job in recipe.jobs} == {("own_ideas.layers",)}
+    [train] = [job for job in recipe.jobs if job.name == "train"]
+    assert train.config["model_changes"]["mixer"] == {"kind": "own_ideas.layers.ShortConvolution", "size": 3}
+
+
+@pytest.mark.parametrize(
+    ("override", "message"),
+    [
+        ("kind=own_ideas.layers.ShortConvolutio", "did you mean 'ShortConvolution'"),
+        ("kind=own_ideaz.layers.ShortConvolution", "no module 'own_ideaz'"),
+        ("kind=own_ideas.layers.GatedConvolution", r"is not a Mixer(.|\n)*layers\.py line \d+"),
+        ("sise=3", "did you mean 'size'"),
+        ("size=wide", "a valid integer"),
+    ],
+)
+def test_wrong_names_and_options_stop_the_recipe(documents: str, override: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message) as caught:
+        recipes.load_recipe(RECIPE, [documents, f"{MIXER}.{override}"])
+    assert MIXER in caught.value.where
+
+
+@pytest.mark.parametrize(
+    ("overrides", "message"),
+    [
+        ([f"{TRAIN}.mask_documents=true"], "does not support document masks"),
+        ([f"{TRAIN}.parallel.tp=2", "jobs.train.resources.tasks=2"], "does not support tensor parallelism"),
+        ([f"{MIXER}={{kind: sample_layers.Faulty, fault: narrow}}"], "returns a wrong shape"),
+        ([f"{MIXER}={{kind: sample_layers.Faulty, fault: counter}}"], "keeps state that it does not declare"),
+    ],
+)
+def test_plan_refuses_with_file_and_line(
+    documents: str, tmp_path: Path, overrides: list[str], message: str
+) -> None:
+    options = [f"--set={text}" for text in (documents, *overrides)]
+    result = CliRunner().invoke(app, ["plan", RECIPE, "--run-dir", str(tmp_path / "run"), *options])
+    assert result.exit_code
+    output = " ".join(result.output.split())
+    assert message in output
+    assert "layers.py line" in output
+
+
+def test_the_manual_quotes_the_example() -> None:
+    manual = "".join(path.read_text("utf-8") for path in EXAMPLE.parents[2].glob("docs/own-model*.md"))
+    assert (EXAMPLE / "own_ideas" / "layers.py").read_text("utf-8") in manual
+    assert textwrap.indent(QUOTED, " " * 6) in manual
+    assert textwrap.indent(QUOTED, " " * 6) in Path(RECIPE).read_text("utf-8")
+
+
+def tokenmill(*arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run the command in a new process, which has imported no layer yet."""
+    environment = {**os.environ, "PYTHONPATH": str(EXAMPLE)}
+    command = [sys.executable, "-m", "tokenmill.cli", *arguments]
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.slow
+def test_a_run_trains_and_evaluates_and_its_model_loads_only_if_allowed(
+    documents: str, tmp_path: Path
+) -> None:
+    run = str(tmp_path / "run")
+    done = tokenmill("run", RECIPE, "--run-dir", run, "--set", documents)
+    assert done.returncode == 0, done.stdout + done.stderr
+    items = tmp_path / "items.jsonl"
+    items.write_text(
+        json.dumps(
+            {"id": "0", "task": "mine", "query": "the quick", "choices": [" brown", " dog"], "gold": 0}
+        )
+        + "\n"
+    )
+    for command in (
+        ["generate", run, "the quick", "--max-new-tokens", "8"],
+        ["evaluate", run, "--tasks", str(items), "--run-dir", str(tmp_path / "scores")],
+    ):
+        refused = tokenmill(*command)
+        assert refused.returncode
+        assert "--allow-module own_ideas.layers" in " ".join(refused.stderr.split()), refused.stderr
+        allowed = tokenmill(*command, "--allow-module", "own_ideas")
+        assert allowed.returncode == 0, allowed.stdout + allowed.stderr
+        assert allowed.stdout.strip()
