@@ -103,27 +103,26 @@ class Callbacks:
                     got=theirs[name][:200],
                     fix="keep only what is equal on all ranks, such as step.loss or step.sum_over_weights(…)",
                 )
-        # a copy, since the checkpoint is written beside later steps
-        return {_KEY: {name: json.loads(text) for name, text in texts.items()}}
+        return {_KEY: texts}  # as text, since a state may hold NaN, which the index cannot
 
     def restore(self, counters: Mapping[str, Any]) -> None:
         """Load the state that ``counters`` returned; a callback that a branch has added begins with none."""
         stored = counters.get(_KEY, {})
-        self._states = {name: json.loads(json.dumps(stored.get(name, {}))) for name in self._callbacks}
+        self._states = {name: json.loads(stored.get(name, "{}")) for name in self._callbacks}
 
 
 def _as_stored(callback: Callback, state: dict[str, Any], during: str) -> dict[str, Any]:
     """Return the state as a checkpoint would give it back, so that a resumed run sees no difference."""
     try:
-        stored: dict[str, Any] = json.loads(json.dumps(state, sort_keys=True, allow_nan=False))
+        stored: dict[str, Any] = json.loads(json.dumps(state, sort_keys=True))
     except (TypeError, ValueError) as error:
         raise _refusal(
             callback,
             during,
             "has state that a checkpoint cannot hold",
-            expected="finite numbers, text, lists and mappings",
+            expected="numbers, text, lists and mappings",
             got=str(error),
-            fix="convert a tensor with .item() or .tolist(); the loss of a skipped step may not be finite",
+            fix="convert a tensor with .item() or .tolist()",
         ) from error
     return stored
 

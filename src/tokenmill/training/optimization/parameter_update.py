@@ -47,6 +47,7 @@ class ParameterUpdate:
         state: name -> tensor, of all that is kept between steps; a number is a tensor without dims.
     """
 
+    @torch.no_grad()
     def __init__(self, config: OptimizerConfig, like: Tensor) -> None:
         self._config = config
         self._parameter = nn.Parameter(torch.ones_like(like))
@@ -59,6 +60,7 @@ class ParameterUpdate:
         self.state = {name: zeros for name, leaf in leaves.items() if (zeros := _zeros(leaf)) is not None}
         self._is_fresh = False
 
+    @torch.no_grad()
     def step(
         self,
         values: Tensor,

@@ -21,6 +21,7 @@ from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECA
 from tokenmill.training.optimization.table import check_optimizer
 from tokenmill.training.planning.refusal import layout_refusal
 from tokenmill.training.planning.sizing import INPUT as SIZE
+from tokenmill.training.planning.sizing import is_open
 from tokenmill.training.planning.spec import resolve_spec
 from tokenmill.training.trainer_config import TrainerConfig
 
@@ -111,6 +112,11 @@ def check_training(
     if found:
         _check_vocabulary(config, found[0][1], start, prefix)
     if SIZE in origins and SIZE not in names:  # another job chooses model and batch
+        if "." in config.optimizer.kind and is_open(config, "schedule.peak_learning_rate"):
+            warnings += (
+                f"the input size chooses a learning rate for AdamW or Muon, which may not suit "
+                f"{config.optimizer.kind}; choose one with --set {prefix}.schedule.peak_learning_rate=RATE",
+            )
         layers = {name: values for name, values in (config.model_changes or {}).items() if name in BASES}
         model = config.model or dataclasses.replace(PRESETS[TrainerConfig.preset], **layers)
         return Findings(warnings=warnings + _check_custom_layers(config, model))

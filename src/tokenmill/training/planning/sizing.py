@@ -149,19 +149,19 @@ def _with_size(
     given = plain(config)
     chosen = stored["config"]
     has_rules = "rules" in stored  # the first releases wrote no such key, and their files keep their meaning
-    if not _is_open(config, "preset") or config.model is not None:
+    if not is_open(config, "preset") or config.model is not None:
         chosen = {key: value for key, value in chosen.items() if key not in _OF_THE_MODEL}
         if "optimizer" in chosen:  # the rates of embedding and output layer suit that model's initial weights
             chosen["optimizer"] = {key: value for key, value in chosen["optimizer"].items() if key != "rules"}
-    overrides = {key: value for key, value in chosen.items() if _is_open(config, key)}
+    overrides = {key: value for key, value in chosen.items() if is_open(config, key)}
     if "dtype" in chosen and config.dtype == "float32" and not has_rules:
         overrides["dtype"] = chosen["dtype"]  # both are of a release in which that was the default
     for section in chosen.keys() & set(SIZED_SECTIONS) if has_rules else ():
         options = chosen[section].items()
-        left_open = {key: value for key, value in options if _is_open(config, f"{section}.{key}")}
+        left_open = {key: value for key, value in options if is_open(config, f"{section}.{key}")}
         overrides[section] = given[section] | left_open
     # The user may have set fewer steps than the warm-up was chosen for.
-    if "schedule" in overrides and _is_open(config, "schedule.warmup_steps"):
+    if "schedule" in overrides and is_open(config, "schedule.warmup_steps"):
         num_steps = overrides.get("num_steps", config.num_steps)
         warmup_steps = min(overrides["schedule"]["warmup_steps"], num_steps // 2)
         overrides["schedule"] = {**overrides["schedule"], "warmup_steps": warmup_steps}
@@ -169,7 +169,7 @@ def _with_size(
     # Those of the model are still needed, against the input checkpoint.
     pins = [key for key in config.explicit_defaults if is_model_pin(key)]
     whole = build(type(config), given | overrides | {"explicit_defaults": pins}, Place(where))
-    if num_ranks is None or not has_rules or not _is_open(config, "microbatch_size"):
+    if num_ranks is None or not has_rules or not is_open(config, "microbatch_size"):
         return whole
     # The user may have set another batch or layout, which the microbatch must still divide.
     dp = whole.parallel.mesh(num_ranks).dp
@@ -177,7 +177,7 @@ def _with_size(
     return replace(whole, microbatch_size=math.gcd(whole.microbatch_size, *sizes))
 
 
-def _is_open(config: TrainerConfig, key: str) -> bool:
+def is_open(config: TrainerConfig, key: str) -> bool:
     """Return whether an option, or a whole section, has its default without the user having asked for it."""
     is_pinned = any(pin == key or pin.startswith(f"{key}.") for pin in config.explicit_defaults)
     given: Any = config

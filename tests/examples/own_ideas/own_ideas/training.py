@@ -1,5 +1,6 @@
 """An optimizer, a loss, a schedule and a callback."""
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
@@ -61,8 +62,9 @@ class Progress:
     smoothing: float = 0.9
 
     def after_step(self, step: Step, state: dict[str, Any]) -> dict[str, float] | None:
-        state["loss"] = self.smoothing * state.get("loss", step.loss) + (1 - self.smoothing) * step.loss
+        if math.isfinite(step.loss):  # else the step was skipped
+            state["loss"] = self.smoothing * state.get("loss", step.loss) + (1 - self.smoothing) * step.loss
         if not step.is_logged:
             return None
         squares = step.sum_over_weights(lambda _name, values: values.square().sum())
-        return {"smooth_loss": state["loss"], "weight_norm": squares**0.5}
+        return {"smooth_loss": state.get("loss", math.nan), "weight_norm": squares**0.5}
