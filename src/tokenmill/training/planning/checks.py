@@ -10,13 +10,18 @@ from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.continued import check_tensors, describe_changes, refuse_state_of_weights
-from tokenmill.models.origins import KnownModel, model_at, positions_warning, token_inputs
+from tokenmill.models.layers.named import BASES
+from tokenmill.models.origins import KnownModel, model_at, naming_job, positions_warning, token_inputs
+from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
 from tokenmill.tokens.special import END_TOKEN
+from tokenmill.training.custom.trial import measure_losses
 from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY
+from tokenmill.training.optimization.table import check_optimizer
 from tokenmill.training.planning.refusal import layout_refusal
 from tokenmill.training.planning.sizing import INPUT as SIZE
+from tokenmill.training.planning.sizing import is_open
 from tokenmill.training.planning.spec import resolve_spec
 from tokenmill.training.trainer_config import TrainerConfig
 
@@ -103,10 +108,18 @@ def check_training(
     if config.start == "state" and "checkpoint" in origins:
         _check_state(origins["checkpoint"], prefix)
     warnings = _check_tokenizer(config, found, start, request.job) if start else ()
+    warnings += _check_classes(config, found[0][1].size if found else 0, request.job)
     if found:
         _check_vocabulary(config, found[0][1], start, prefix)
     if SIZE in origins and SIZE not in names:  # another job chooses model and batch
-        return Findings(warnings=warnings)
+        if "." in config.optimizer.kind and is_open(config, "schedule.peak_learning_rate"):
+            warnings += (
+                f"the input size chooses a learning rate for AdamW or Muon, which may not suit "
+                f"{config.optimizer.kind}; choose one with --set {prefix}.schedule.peak_learning_rate=RATE",
+            )
+        layers = {name: values for name, values in (config.model_changes or {}).items() if name in BASES}
+        model = config.model or dataclasses.replace(PRESETS[TrainerConfig.preset], **layers)
+        return Findings(warnings=warnings + _check_custom_layers(config, model))
     spec = resolve_spec(config, request, tokenizer=found[0][1] if found else None)
     if start is not None and start.config is not None:
         warnings += _check_changes(config, spec.model, start, prefix)
@@ -115,12 +128,33 @@ def check_training(
     elif start is not None:
         _check_sizes(spec.model, start, prefix, has_vocabulary=not spec.notes)
     if start is None or start.config is not None:
+        warnings += _check_custom_layers(config, spec.model)
         has_new_tokens = start is not None and start.has_new_tokens
         warnings += _check_rules(config, spec.model, prefix, has_new_tokens=has_new_tokens)
     if start is not None and not _extends_positions(spec.model, start):
         fix = f"; to extend its context as the recipe long-context does: --set {prefix}.model.rope_theta=auto"
         warnings += tuple(text + fix for text in positions_warning(start, config.seq_len))
     return Findings(warnings=warnings, refusal=layout_refusal(spec, request.num_tasks, key=key))
+
+
+def _check_custom_layers(config: TrainerConfig, model: TransformerConfig) -> tuple[str, ...]:
+    """Refuse custom layers that fail on the CPU or cannot mask documents, and return warnings."""
+    if not model.named_layers:
+        return ()
+    from tokenmill.models.layers.trial import try_layers  # deferred: it imports torch
+
+    if config.mask_documents and model.recurrent is not None:
+        model.recurrent.require("masks_documents")
+    return try_layers(model)
+
+
+def _check_classes(config: TrainerConfig, vocab_size: int, job: str) -> tuple[str, ...]:
+    """Try a custom optimizer and custom losses, also if only the job will know the model."""
+    with naming_job(job):
+        if config.losses and (config.model or vocab_size):
+            model = config.model or preset(config.preset, vocab_size)
+            measure_losses(config.losses, model, cp=config.parallel.cp)
+        return check_optimizer(config.optimizer)
 
 
 def _check_rules(
