@@ -20,7 +20,8 @@
     │   ├── WorldError     they are not the ranks that the job asks for
     │   ├── HangError      they show no progress
     │   └── StartError     they were stopped before all had started
-    └── TrainingError      training cannot continue, e.g. after a non-finite loss
+    └── TrainingError      training cannot continue
+        └── DivergenceError    its loss is not finite, or keeps spiking
 
 A message says what happened, where, what was expected against what was found, and what to do next.
 """
@@ -30,6 +31,7 @@ from typing import Any
 __all__ = [
     "ConfigError",
     "ContextLengthError",
+    "DivergenceError",
     "EndpointError",
     "FormatError",
     "GangError",
@@ -171,3 +173,7 @@ class StartError(GangError):
 
 class TrainingError(TokenmillError):
     """Training cannot continue."""
+
+
+class DivergenceError(TrainingError):
+    """A training has diverged. In a sweep this is the result of a member, and does not fail the run."""

@@ -132,6 +132,14 @@ SetOption = Annotated[
         "--set", metavar="KEY=VALUE", help="Override a value by dotted path; KEY+={…} merges. Repeatable."
     ),
 ]
+SweepOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--sweep",
+        metavar="KEY=A,B,C",
+        help="Run with each of these values, and compare. Repeatable: every combination is a member.",
+    ),
+]
 
 
 def _print_version(wanted: bool) -> None:

@@ -129,7 +129,7 @@ def fit_recipe(
         key: size for each in found.values() for key, size in each.host_bytes.items() if key not in complete
     }
     jobs = (
-        _with_memory(job, needs.get(job.name, 0), is_open=_is_memory_open(job, written, overrides))
+        _with_memory(job, needs.get(job.name, 0), is_open=_is_memory_open(job, recipe, written, overrides))
         for job in recipe.jobs
     )
     return replace(recipe, jobs=tuple(jobs)), found | refused
@@ -212,10 +212,15 @@ def _read_written_memory(name: str) -> dict[str, int | None]:
     return {}
 
 
-def _is_memory_open(job: Job, written: Mapping[str, int | None], overrides: Sequence[str]) -> bool:
-    if job.resources.parts or any(_sets_memory(each, job.name) for each in overrides):
+def _is_memory_open(
+    job: Job, recipe: Recipe, written: Mapping[str, int | None], overrides: Sequence[str]
+) -> bool:
+    swept = recipe.sweep.jobs.get(job.name) if recipe.sweep else None
+    origin = swept.origin if swept else job.name
+    texts = [*overrides, *(f"{key}={value}" for key, value in (swept.values.items() if swept else ()))]
+    if job.resources.parts or any(_sets_memory(each, name) for each in texts for name in (job.name, origin)):
         return False
-    return job.resources.memory_bytes == written.get(job.name, Resources.memory_bytes)
+    return job.resources.memory_bytes == written.get(origin, Resources.memory_bytes)
 
 
 def _sets_memory(override: str, job: str) -> bool:

@@ -23,7 +23,7 @@ from tokenmill.executors.secrets import Redactor
 from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.alerts.relay import Relay
 from tokenmill.operations.cost import total
-from tokenmill.operations.job_labels import overall_state
+from tokenmill.operations.job_labels import state_of_run
 from tokenmill.operations.watch import JobView
 
 if TYPE_CHECKING:
@@ -272,7 +272,7 @@ class Notifier:
             return
         from tokenmill.operations import notify
 
-        state = overall_state([status.state for status in self._statuses])
+        state = state_of_run(self._run_url, {status.name: status.state for status in self._statuses})
         failures = [
             f"{status.name}: {status.message or status.state}".replace("\n", " ")
             for status in self._statuses

@@ -1,10 +1,11 @@
 """``tokenmill plan``."""
 
 import sys
+from dataclasses import dataclass
 
 from tokenmill import recipes
 from tokenmill.cli.changes import changed_jobs
-from tokenmill.cli.command import Output, RecipeArgument, RunOption, SetOption, command
+from tokenmill.cli.command import Output, RecipeArgument, RunOption, SetOption, SweepOption, command
 from tokenmill.cli.estimates import (
     EstimateOptions,
     check_estimates,
@@ -25,6 +26,13 @@ from tokenmill.recipes.begun import keep_begun_trainings
 __all__: list[str] = []
 
 
+@dataclass(frozen=True, kw_only=True)
+class PlanOptions(EstimateOptions):
+    """Options of ``plan`` for what it predicts."""
+
+    sweep: SweepOption = None
+
+
 @command
 def plan(
     recipe: RecipeArgument,
@@ -32,11 +40,12 @@ def plan(
     overrides: SetOption = None,
     *,
     rehearsal: SimulationOptions,
-    foresight: EstimateOptions,
+    foresight: PlanOptions,
     placement: PlacementOptions,
     output: Output,
 ) -> None:
     """Show jobs, shards, scripts, core-hours and training estimates; only --pilot runs anything."""
+    overrides = [*(overrides or ()), *recipes.overrides_of_options(foresight.sweep or ())]
     has_pilot = rehearsal.pilot or rehearsal.pilot_share > 0
     if has_pilot and foresight.only_layouts:
         raise ConfigError("--only-layouts has no pilot", where="--pilot", fix="leave one of the two out")

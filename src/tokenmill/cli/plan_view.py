@@ -37,6 +37,7 @@ def show_plan(output: Output, recipe: Recipe, run_dir: str, executor: Executor, 
     value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": jobs}
     value |= {"typical_core_hours": _typical_hours(previews), "outlooks": plain_estimates(predicted)}
     value |= {"budget": asdict(recipe.budget)} if recipe.budget else {}
+    value |= {"sweep": asdict(recipe.sweep)} if recipe.sweep else {}
     priced = f", {cost:.2f} in cost" if cost else ""
     lines = [
         *limits,
@@ -53,6 +54,8 @@ def show_plan(output: Output, recipe: Recipe, run_dir: str, executor: Executor, 
     def show() -> None:
         print_plan(previews, "\n".join([*lines, "nothing was written or submitted"]))
         print_estimates(predicted)
+        if recipe.sweep:
+            print(f"\n{recipe.sweep.describe([job.name for job in recipe.jobs])}")
         if recipe.budget:
             print_budget(asdict(recipe.budget))
 

@@ -23,6 +23,7 @@ from tokenmill.cli.command import (
     RecipeArgument,
     RunOption,
     SetOption,
+    SweepOption,
     command,
 )
 from tokenmill.cli.estimates import HardwareOption, check_estimates, fit_recipe
@@ -82,18 +83,26 @@ class RunMode:
     release: ReleaseOption = False
 
 
+@dataclass(frozen=True, kw_only=True)
+class RunOptions(RunMode):
+    """Options of ``run``, with those that the other commands which start a run lack."""
+
+    sweep: SweepOption = None
+
+
 @command
 def run(
     recipe: RecipeArgument,
     run_dir: RunOption,
     overrides: SetOption = None,
     *,
-    manner: RunMode,
+    manner: RunOptions,
     placement: PlacementOptions,
     telling: NotifyOptions,
     output: Output,
 ) -> None:
     """Run a recipe, or continue a run; complete jobs are left as they are."""
+    overrides = [*(overrides or ()), *recipes.overrides_of_options(manner.sweep or ())]
     if not manner.dry_run:
         serve_torchrun_rank(placement, run_dir)
     loaded = keep_begun_trainings(recipes.load_recipe(recipe, overrides or ()), run_dir)

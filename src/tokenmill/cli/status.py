@@ -12,8 +12,9 @@ from tokenmill.cli.prometheus import PrometheusOption, write_metrics
 from tokenmill.executors.run_state import driver_of
 from tokenmill.operations.controller_status import controller_label, find_controller
 from tokenmill.operations.cost import total
-from tokenmill.operations.job_labels import overall_state
+from tokenmill.operations.job_labels import state_of_run
 from tokenmill.operations.progress import progress
+from tokenmill.operations.sweep import print_sweep, summarise_sweep
 from tokenmill.operations.tables import print_events, print_trainings, print_views
 from tokenmill.operations.training_labels import collect_events
 from tokenmill.operations.watch import JobView, Watcher, plain
@@ -44,7 +45,8 @@ def status(
     if prometheus:
         write_metrics(prometheus, run_dir, views)
     driven = driver_of(run_dir) is not None
-    state = overall_state([view.status.state for view in views], driven=driven)
+    states = {view.status.name: view.status.state for view in views}
+    state = state_of_run(run_dir, states, driven=driven)
     controller = None if state == "complete" else find_controller(watcher.queue)
     usage = asdict(total([view.usage for view in views]))
     value: dict[str, Any] = {
@@ -56,12 +58,17 @@ def status(
     }
     events = {} if output.quiet and not output.json else collect_events(run_dir, _NUM_EVENTS)
 
+    sweep = None if output.quiet and not output.json else summarise_sweep(run_dir, states)
+    value |= {"sweep": sweep["rows"]} if sweep else {}
+
     def text() -> None:
         print_views(views)
         if controller:
             print(f"controller: {controller_label(controller)}")
         print_trainings(views)
         print_events(events)
+        if sweep:
+            print_sweep(sweep)
 
     output.show(value | {"events": events}, text, quiet=state)
 

@@ -216,6 +216,16 @@ def _with_rank(record: Mapping[str, Any]) -> str:
     return f"rank {record['rank']} of {size} on {record['host']}: {error}"
 
 
+def error_type(reason: str) -> str:
+    """Name of the exception that a reason of ``quarantine_reason`` begins with; empty if there is none.
+
+    >>> error_type("rank 1 of 2 on node3: DivergenceError: the loss is not finite")
+    'DivergenceError'
+    """
+    match = re.match(r"(?:rank \d+ of \d+ on \S+: )?(\w+): ", reason)
+    return match[1] if match else ""
+
+
 def _first_ranks(records: Iterable[Mapping[str, Any]]) -> str:
     """Clause that names the ranks of a gang that failed first, if known."""
     ranks = Counter((int(record["rank"]), str(record["host"])) for record in at_fault(records))

@@ -225,8 +225,9 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     recorded = asdict(replace(recipe, jobs=tuple(nodes[job.name].job for job in recipe.jobs)))
     if recipe.budget is None:  # earlier releases refuse the key
         del recorded["budget"]
-    # It is stored beside the recipe, where queued tasks and controllers of earlier releases ignore it.
+    # These are stored beside the recipe, where queued tasks and controllers of earlier releases ignore them.
     hardware = recorded.pop("hardware") or before.get("hardware")
+    sweep = recorded.pop("sweep") or before.get("sweep")
     value = {
         "format": _FORMAT,
         "name": recipe.name,
@@ -235,5 +236,6 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         "recipe": recorded,
         "jobs": rows,
         **({"hardware": hardware} if hardware else {}),
+        **({"sweep": sweep} if sweep and sweep["jobs"].keys() <= nodes.keys() else {}),
     }
     storage.write_atomic(url, storage.dump_json(value, indent=1))

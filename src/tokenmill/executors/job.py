@@ -29,6 +29,7 @@ from tokenmill.executors.gangs.pace import Pace
 from tokenmill.executors.gangs.world import TaskWorld
 from tokenmill.executors.planning.budget import BudgetSplit
 from tokenmill.executors.planning.hardware import Hardware
+from tokenmill.executors.planning.sweep import Sweep
 from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.quota.layout import output_subfolder, reference_to
 from tokenmill.telemetry import Counters, Report
@@ -307,6 +308,8 @@ class Recipe:
     """Planned time of its stages, if it has a section ``budget``."""
     hardware: Hardware | None = None
     """The GPUs that it was planned for; None: a run keeps those it has recorded. Not part of any identity."""
+    sweep: Sweep | None = None
+    """The jobs that a sweep has copied; None: a run keeps the record of these jobs, if it has one."""
 
     def __post_init__(self) -> None:
         names = [job.name for job in self.jobs]

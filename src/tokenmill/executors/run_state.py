@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from tokenmill import storage
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, DivergenceError, InputError
 from tokenmill.executors.activity import Activity, activity_of, resume_hint
 from tokenmill.executors.backends.slurm.queue_view import (
     QueueView,
@@ -22,8 +22,10 @@ from tokenmill.executors.backends.slurm.queue_view import (
     controllers_of,
     submissions_of,
 )
+from tokenmill.executors.failures import error_type
 from tokenmill.executors.leases import is_running, machine_id
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.planning.sweep import recorded_sweep
 from tokenmill.telemetry import Number
 from tokenmill.values import unknown
 
@@ -31,7 +33,9 @@ __all__ = [
     "DRIVER_SILENCE_SECONDS",
     "JobStatus",
     "State",
+    "diverged_jobs",
     "driver_of",
+    "excused_jobs",
     "find_shard",
     "folders_of",
     "is_on_this_machine",
@@ -106,6 +110,33 @@ def folders_of(run_url: str, job: str = "") -> dict[str, JobFolder]:
         raise unknown("job", job, rows, run_url)
     base = storage.absolute(run_url)
     return {name: JobFolder(storage.join(base, rows[name])) for name in rows if name == (job or name)}
+
+
+def diverged_jobs(run_url: str) -> set[str]:
+    """Return the jobs of a sweep whose training has diverged, and all jobs that wait for one of them."""
+    run = read_run(run_url)
+    found: set[str] = set()
+    if (sweep := recorded_sweep(run)) is None:
+        return found
+    for row in run["jobs"]:
+        folder = JobFolder(storage.join(storage.absolute(run_url), row["folder"]))
+        reasons = folder.quarantined().values() if row["name"] in sweep.jobs else ()
+        if found & set(row["parents"]) or DivergenceError.__name__ in map(error_type, reasons):
+            found.add(row["name"])
+    return found
+
+
+def excused_jobs(run_url: str) -> set[str]:
+    """Return the jobs without which a run is complete: those of the members of a sweep that have diverged.
+
+    There are none if all copies of a job have diverged, or if a job that reads all members waits for one.
+    """
+    diverged = diverged_jobs(run_url)
+    if not diverged or (sweep := recorded_sweep(read_run(run_url))) is None:
+        return set()
+    origins = {job.origin for job in sweep.jobs.values()}
+    remaining = {job.origin for name, job in sweep.jobs.items() if name not in diverged}
+    return diverged if remaining == origins and diverged <= sweep.jobs.keys() else set()
 
 
 def find_shard(run_url: str, target: str) -> tuple[str, int | None]:

@@ -1,12 +1,14 @@
 """States of jobs and runs as text, for progress lines and tables."""
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Mapping, Sequence
 
-from tokenmill.executors.run_state import JobStatus
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.run_state import JobStatus, excused_jobs
 from tokenmill.html.units import duration, rate
 from tokenmill.operations.watch import JobView
 
-__all__ = ["overall_state", "state_label"]
+__all__ = ["overall_state", "state_label", "state_of_run"]
 
 
 def shards_done(status: JobStatus) -> str:
@@ -36,6 +38,14 @@ def tasks_label(view: JobView) -> str:
     """Numbers of live and of unresponsive tasks."""
     silent = f", {view.silent} silent" if view.silent else ""
     return f"{view.alive} alive{silent}" if view.alive or view.silent else ""
+
+
+def state_of_run(run_url: str, states: Mapping[str, str], *, driven: bool = False) -> str:
+    """State of a run from the state of each job; the members of a sweep that have diverged do not count."""
+    excused: set[str] = set()
+    with contextlib.suppress(TokenmillError, OSError):  # a notice must leave even if the run folder is away
+        excused = excused_jobs(run_url) if "failed" in states.values() else excused
+    return overall_state([state for name, state in states.items() if name not in excused], driven=driven)
 
 
 def overall_state(states: Sequence[str], *, driven: bool = False) -> str:

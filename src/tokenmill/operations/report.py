@@ -23,9 +23,10 @@ from tokenmill.executors.secrets import Redactor
 from tokenmill.operations import cost
 from tokenmill.operations.funnel import funnel_of, reading_of
 from tokenmill.operations.goodput import AttemptHistory
-from tokenmill.operations.job_labels import overall_state
+from tokenmill.operations.job_labels import state_of_run
 from tokenmill.operations.planning.budget import with_times
 from tokenmill.operations.report_page import html_page
+from tokenmill.operations.sweep import summarise_sweep
 from tokenmill.operations.training_labels import collect_events
 from tokenmill.telemetry import Counters
 
@@ -51,7 +52,7 @@ def write_report(run_url: str, redactor: Redactor | None = None) -> str:
     """
     run_url = storage.absolute(run_url)
     report = collect(run_url)
-    for part in (report["run"], report["events"], *report["jobs"]):
+    for part in (report["run"], report["events"], report.get("sweep", {}), *report["jobs"]):
         part.update({key: (redactor or Redactor()).value(part[key]) for key in _REDACTED_KEYS if key in part})
     storage.write_atomic(storage.join(run_url, "report.json"), storage.dump_json(report, indent=1))
     url = storage.join(run_url, "report.html")
@@ -82,9 +83,11 @@ def collect(run_url: str) -> dict[str, Any]:
         row["failed"] = [moment - first for moment in row["failed"]]
     counters, read = Counters(), {name for job in jobs for name in job["parents"]}
     for job in jobs:
-        job["is_last"] = job["name"] not in read
+        job["is_swept"] = job["name"] in (run.get("sweep") or {}).get("jobs", ())
+        job["is_last"] = job["name"] not in read and not job["is_swept"]  # the sweep's table stands for those
         counters.merge(job["counters"])
-    state = overall_state([job["state"] for job in jobs], driven=driven)
+    states = {job["name"]: job["state"] for job in jobs}
+    sweep = summarise_sweep(run_url, states)
     return {
         "format": _FORMAT,
         "run": {
@@ -95,7 +98,10 @@ def collect(run_url: str) -> dict[str, Any]:
             "reported": now,
             "inputs": {name: list(urls) for name, urls in run["recipe"]["inputs"].items()},
         },
-        "totals": {"state": state, **_totals(jobs, timeline, cost.total(usages))},
+        "totals": {
+            "state": state_of_run(run_url, states, driven=driven),
+            **_totals(jobs, timeline, cost.total(usages)),
+        },
         "counters": counters.values,
         "jobs": jobs,
         "timeline": timeline,
@@ -103,6 +109,7 @@ def collect(run_url: str) -> dict[str, Any]:
         "funnel": funnel_of(jobs),
         "reading": reading_of(jobs),
         **({"budget": with_times(budget, timeline)} if (budget := run["recipe"].get("budget")) else {}),
+        **({"sweep": sweep} if sweep else {}),
     }
 
 

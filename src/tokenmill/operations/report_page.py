@@ -34,6 +34,7 @@ def html_page(report: Mapping[str, Any]) -> str:
     has_failed = any(job["state"] == "failed" for job in jobs)
     body = [
         _header(report),
+        page_section("Sweep", figure_grid(report["sweep"]["figures"])) if "sweep" in report else "",
         _failures(jobs) if has_failed else "",
         page_section("Goodput", "".join(_goodput(job) for job in jobs if job.get("training"))),
         page_section("Events", _events(report["events"])) if "events" in report else "",

@@ -15,6 +15,7 @@ from tokenmill import storage
 from tokenmill.executors.inputs.other_runs import merge_command_of_run
 from tokenmill.html.units import printable
 from tokenmill.operations.planning.budget import print_budget
+from tokenmill.operations.sweep import print_sweep
 from tokenmill.operations.tables import (
     print_funnel,
     print_heading,
@@ -61,6 +62,8 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
             result = {"job": job["name"], **figure}
             if figure["title"] == "Loss" and figure.get("x_label") == "step":
                 losses.append(result)
+            elif job.get("is_swept") and not figure["title"].startswith("Warnings of "):
+                continue  # its title does not name the member, so it stays in the job's part of the report
             elif figure["title"] == "Generated text":
                 texts.append(result)
             elif figure["title"] == "Rows" and figure["kind"] == "bars":
@@ -100,6 +103,8 @@ def print_results(report: Mapping[str, Any]) -> None:
             _print_table(figure)
         elif figure["kind"] == "texts":
             _print_texts(figure)
+    if "sweep" in report:
+        print_sweep(report["sweep"])
     print_reading(report["reading"])
     if "budget" in report:
         print_budget(report["budget"])
@@ -119,7 +124,11 @@ def print_next(report: Mapping[str, Any], run_dir: str) -> None:
     print(f"results: {latest}/")
     print(_wrap(" ".join(ports)))
     kinds = {port.partition("/")[2] for port in ports}
-    if merge := merge_command_of_run(run_dir, [port.replace("/", ".") for port in ports]):
+    if "sweep" in report:  # the commands below would take the last member, not the best
+        for row in report["sweep"]["rows"]:
+            if row["is_best"]:
+                print(f"best {row['origin']}: {latest}/{row['job']}/")
+    elif merge := merge_command_of_run(run_dir, [port.replace("/", ".") for port in ports]):
         print(f"export the adapter: tokenmill export {shlex.quote(run_dir)} FOLDER --format adapter")
         print(f"to talk to the model, merge it: {merge}")
         print("then: tokenmill chat runs/merged")

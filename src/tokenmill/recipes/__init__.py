@@ -19,6 +19,8 @@ The passes that add or complete jobs::
     new_tokens         the section ``new_tokens``
     benchmark_names    the files of the suites and benchmarks that an input names
 
+A sweep takes each of its members through all passes, and merges the results: see ``sweep/``.
+
 One rule holds for all passes: a value that the user wrote, in the file or by ``--set``, is never replaced by
 one that a pass chooses, even if it equals the default. Of two written values that contradict each other, a
 warning names the one that gives way.
@@ -39,6 +41,7 @@ from tokenmill.recipes.loading import (
     recipe_of_values,
     replaced_mappings,
 )
+from tokenmill.recipes.sweep.section import overrides_of_mapping, overrides_of_options
 
 __all__ = [
     "check_packages",
@@ -48,6 +51,8 @@ __all__ = [
     "load_outline",
     "load_recipe",
     "load_site",
+    "overrides_of_mapping",
+    "overrides_of_options",
     "recipe_of_run",
     "recipe_of_values",
     "replaced_mappings",

@@ -64,6 +64,27 @@ def build_recipe(draft: RecipeDraft) -> Recipe:
     )
 
 
+def with_added_jobs(recipe: Recipe, draft: RecipeDraft) -> Recipe:
+    """Return a finished recipe with the jobs of a draft, which may read its jobs and inputs.
+
+    Raises:
+        ConfigError: an added job is wrong.
+    """
+    if not draft.jobs:
+        return recipe
+    checked = {}
+    for job in recipe.jobs:
+        function, cls = config.load_entry(job.entry)
+        place = draft.place.at("jobs", job.name)
+        built = config.build(cls, job.config, place)
+        checked[job.name] = _CheckedJob(job=job, config=built, ports=ports_of(function, built), place=place)
+    added = {name: _check_job(name, job, draft.place.at("jobs", name)) for name, job in draft.jobs.items()}
+    _check_names(checked | added, recipe.inputs)
+    for item in added.values() if draft.need_inputs else ():
+        check_files(item.config, item.place.at("config"))
+    return replace(recipe, jobs=(*recipe.jobs, *(item.job for item in added.values())))
+
+
 def _find_imported(draft: RecipeDraft) -> list[str]:
     """Return the inputs that the recipe's own jobs import; an added import gives way to a checkpoint."""
     sources = {

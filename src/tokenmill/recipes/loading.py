@@ -1,5 +1,6 @@
 """Loading of recipes and sites from YAML. ``PASSES`` lists everything that rewrites a recipe on its way."""
 
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -30,6 +31,9 @@ from tokenmill.recipes.overrides import (
     refuse_unused_minutes,
 )
 from tokenmill.recipes.references import resolve_input_references, resolve_job_references
+from tokenmill.recipes.sweep.gathering import without_stars
+from tokenmill.recipes.sweep.members import load_sweep
+from tokenmill.recipes.sweep.section import overrides_of_mapping, read_section
 
 __all__ = [
     "PASSES",
@@ -57,6 +61,7 @@ class _RecipeFile:
     benchmarks: Mapping[str, Any] = field(default_factory=dict)
     budget: Mapping[str, Any] | None = None
     new_tokens: Mapping[str, Any] | None = None
+    sweep: Mapping[str, Any] | None = None
 
 
 # These four passes import their module only for a recipe that needs it, so that other commands start sooner.
@@ -127,10 +132,19 @@ PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
     # Last, since it builds the configs of the jobs that evaluate, which must have no references left.
     _fetch_named_benchmarks,
 )
-"""The rewrites of a recipe, in their order. Each returns the draft unchanged if it has nothing to do."""
+"""The rewrites of a recipe, in their order. Each returns the draft unchanged if it has nothing to do.
+
+Each member of a sweep goes through all of them, and the results are merged.
+"""
 
 
-def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool = True) -> Recipe:
+def load_recipe(
+    path: str,
+    overrides: Sequence[str] = (),
+    *,
+    need_inputs: bool = True,
+    sweep: Mapping[str, Any] | None = None,
+) -> Recipe:
     """Return the recipe of a YAML file with overrides applied; every job's config is built and complete.
 
     Args:
@@ -143,26 +157,39 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
             key. Suites and benchmarks that are named in place of a job's ``items`` are fetched.
         overrides: ``key.key=value``, or ``key.key+=mapping`` to merge; the value is YAML.
         need_inputs: whether the recipe's inputs must exist; a simulation needs none.
+        sweep: dotted key -> its values, added to the section ``sweep``; it may have that section's options.
 
     Raises:
         ConfigError: the file, an override, the graph or the config of a job is wrong.
         InputError: a recipe input is missing or empty.
         MissingExtraError: an entry needs a package that is not installed.
     """
-    return recipe_of_values(config.load_yaml(find_recipe(path)), overrides, need_inputs=need_inputs)
+    return recipe_of_values(
+        config.load_yaml(find_recipe(path)), overrides, need_inputs=need_inputs, sweep=sweep
+    )
 
 
 def recipe_of_values(
-    values: config.Values, overrides: Sequence[str] = (), *, need_inputs: bool = True
+    values: config.Values,
+    overrides: Sequence[str] = (),
+    *,
+    need_inputs: bool = True,
+    sweep: Mapping[str, Any] | None = None,
 ) -> Recipe:
     """Return the recipe of the values that a file would have; otherwise as ``load_recipe``."""
-    draft = read_draft(values, overrides, need_inputs=need_inputs)
+    section, values, overrides = read_section(values, [*overrides, *overrides_of_mapping(sweep or {})])
+    read = functools.partial(read_draft, values, need_inputs=need_inputs)
+    return load_sweep(section, values, overrides, read, _finish) if section else _finish(read(overrides))
+
+
+def _finish(draft: RecipeDraft) -> Recipe:
+    """Take a draft through all passes, and build it."""
     for rewrite in PASSES:
         draft = rewrite(draft)
     recipe = build_recipe(draft)
     for check in draft.late_checks:
         check(recipe)
-    if not need_inputs:
+    if not draft.need_inputs:
         return recipe
     # These two follow from the files of the inputs, so they come after the inputs are found.
     with_memory = [name for name, job in draft.jobs.items() if "memory_bytes" in (job.get("resources") or ())]
@@ -210,7 +237,7 @@ def load_outline(values: config.Values) -> Recipe:
     Raises:
         ConfigError: the file or the graph is wrong.
     """
-    draft = read_draft(values, (), need_inputs=False)
+    draft = without_stars(read_draft(values, (), need_inputs=False))
     jobs = tuple(build_job(name, job, draft.place.at("jobs", name)) for name, job in draft.jobs.items())
     # A job and an input cannot share a name, unless the input replaces the job.
     inputs = {name: paths_of(paths) for name, paths in draft.inputs.items() if name not in draft.jobs}

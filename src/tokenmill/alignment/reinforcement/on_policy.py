@@ -29,7 +29,7 @@ from tokenmill.alignment.reinforcement.sampling import SampleRequest, can_sample
 from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import Role
-from tokenmill.errors import TrainingError
+from tokenmill.errors import DivergenceError, TrainingError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import ports, role
@@ -259,7 +259,7 @@ class OnPolicy:
         config = self._config
         kl_t = torch.cat([each.kl for each in batch])
         if not self._distills and not kl_t.mean() <= config.max_kl:
-            raise TrainingError(
+            raise DivergenceError(
                 "the policy has run away from the reference",
                 where=f"step {step}, where it writes {samples[0].text!r:.200}",
                 expected=f"a KL of at most max_kl = {config.max_kl:g} nats a token",

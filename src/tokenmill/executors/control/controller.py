@@ -42,7 +42,7 @@ from tokenmill.executors.frozen.snapshot import code_lines, read_frozen, snapsho
 from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.nodes.exclusions import excluded_nodes
-from tokenmill.executors.run_state import folders_of
+from tokenmill.executors.run_state import excused_jobs, folders_of
 from tokenmill.object_store.sharing import user_name
 
 __all__ = ["cancel_controllers", "check_kind", "hand_over", "leave_gate", "with_standby"]
@@ -262,7 +262,9 @@ def hand_over(run_url: str, kind: str, executor: Executor) -> str:
 
 def _awaited_ids(run_url: str, executor: SlurmExecutor) -> list[str] | None:
     """Ids of the run's queued and running jobs; None if the run is complete or cancelled."""
-    folders = [folder for folder in folders_of(run_url).values() if folder.manifest() is None]
+    excused = excused_jobs(run_url)
+    needed = [folder for name, folder in folders_of(run_url).items() if name not in excused]
+    folders = [folder for folder in needed if folder.manifest() is None]
     if all(folder.is_cancelled() for folder in folders):
         return None
     launches = [launch for folder in folders for launch in launches_of(folder)]

@@ -16,7 +16,7 @@ import itertools
 import logging
 import shlex
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from tokenmill import storage
@@ -55,7 +55,7 @@ from tokenmill.executors.leases import LaunchMonitor
 from tokenmill.executors.planning.forecast import Forecast, JobSize
 from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.executors.quota.restore import restore_released
-from tokenmill.executors.run_state import JobStatus, job_status
+from tokenmill.executors.run_state import JobStatus, excused_jobs, job_status
 from tokenmill.object_store.retries import Backoff
 
 __all__ = ["Driver", "run_recipe"]
@@ -113,11 +113,12 @@ def run_recipe(
         for name in nodes.keys() - complete:  # attempts that have just ended may have left files
             show_latest(nodes[name].folder.url)
     folder = shlex.quote(run_url)
+    failures = driver.failures(excused_jobs(run_url))
     # a controller that detaches must still submit its successor, which retries the job
-    if (refusals := driver.refusals()) and len(refusals) == len(driver.failures()):
+    if (refusals := driver.refusals()) and len(refusals) == len(failures):
         if relay is None or not driver.is_queued:
             raise refusals[0]
-    elif not (detach and driver.is_queued) and (failures := driver.failures()):
+    elif not (detach and driver.is_queued) and failures:
         raise JobError(
             "the run is not complete",
             where=run_url,
@@ -493,15 +494,15 @@ class Driver:
         """Cancel all launches of the run."""
         self.executor.cancel(self._launches())
 
-    def failures(self) -> list[str]:
-        """One line per job that cannot continue by itself."""
+    def failures(self, excused: Collection[str] = ()) -> list[str]:
+        """One line per job that cannot continue by itself, unless the run is complete without it."""
         reasons = {
             name: failure_of(
                 self.nodes[name].folder, one.refusal, one.launches if one.lost else (), one.idle_nodes
             )
             for name, one in self._progress.items()
         }
-        return [f"{name}: {reason}" for name, reason in reasons.items() if reason]
+        return [f"{name}: {reason}" for name, reason in reasons.items() if reason and name not in excused]
 
     def refusals(self) -> list[SubmissionError]:
         """Reasons for which the scheduler will not run some jobs."""

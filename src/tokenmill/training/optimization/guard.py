@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from tokenmill.errors import TrainingError
+from tokenmill.errors import DivergenceError
 from tokenmill.values import added, check_range
 
 __all__ = ["GuardConfig", "Verdict"]
@@ -122,7 +122,7 @@ class Guard:
             return "skip"
         what = "the gradient" if math.isfinite(loss) else "the loss"
         where = f"rank {', '.join(map(str, ranks))}" if ranks else "all ranks"
-        raise TrainingError(
+        raise DivergenceError(
             f"{what} is not finite",
             where=f"step {step}, {where}",
             expected="a finite number",
@@ -141,7 +141,7 @@ class Guard:
         self.num_roll_backs += 1
         if self.num_roll_backs <= self._config.max_roll_backs:
             return "roll_back"
-        raise TrainingError(
+        raise DivergenceError(
             "the loss keeps spiking",
             where=f"step {step}, all ranks",
             expected=f"at most {self._config.spike_factor:g} times {statistics.median(self._losses):.4f}",

@@ -1,0 +1,230 @@
+"""The results of a sweep: for each swept job a table of its copies with the best marked, and their curves.
+
+They are read from the job folders whenever they are shown. So they wait for no member, and another metric
+ranks the same jobs.
+"""
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.planning.sweep import Sweep, SweptJob, recorded_sweep
+from tokenmill.executors.run_state import diverged_jobs, folders_of, read_run
+from tokenmill.html.units import printable
+from tokenmill.operations.tables import print_heading, print_table
+from tokenmill.telemetry import Report
+from tokenmill.values import nearest
+
+__all__ = ["print_sweep", "summarise_sweep"]
+
+_DEFAULT_METRICS = ("heldout_loss", "loss")
+_MAX_CURVES = 8
+"""A plot has so many colours."""
+_MAX_NAMES = 30
+_MAX_RISE = 1.5
+"""A curve of a loss ends where it exceeds this multiple of the highest first point, or the rest look flat."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Copy:
+    """A swept job with what it has measured."""
+
+    name: str
+    job: SweptJob
+    state: str
+    numbers: Mapping[str, float] = field(default_factory=dict)
+    """The last value of each metric."""
+    records: Sequence[Mapping[str, Any]] = ()
+    """The logged steps of a training."""
+
+
+def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] | None:
+    """Return the results of a run's sweep as plain values; None if the run has none.
+
+    The keys are ``metric``, ``mode``, ``figures`` and ``rows``. A row has ``job``, ``origin``, ``values``,
+    ``overrides``, ``state``, ``value`` and ``is_best``; the best of each origin comes first.
+
+    Args:
+        run_url: the folder of the run.
+        states: the state of each job.
+    """
+    if (sweep := recorded_sweep(read_run(run_url))) is None:
+        return None
+    groups = _read_groups(run_url, sweep, states)
+    only, _, metric = sweep.metric.partition(":") if ":" in sweep.metric else ("", "", sweep.metric)
+    candidates = [origin for origin in groups if only in ("", origin)]
+    known = {name for origin in candidates for copy in groups[origin] for name in copy.numbers}
+    metric = metric or next((name for name in _DEFAULT_METRICS if name in known), _DEFAULT_METRICS[0])
+    measured = [origin for origin in candidates if any(metric in copy.numbers for copy in groups[origin])]
+    report = Report()
+    rows = []
+    for origin in measured or candidates[-1:]:
+        groups[origin] = _rank(groups[origin], metric, sweep.mode)
+        rows += _add_table(report, groups[origin], metric)
+    for copies in groups.values():
+        _add_curves(report, copies, metric)
+    if not measured and any(copy.state == "complete" for copy in groups[candidates[-1]]):
+        report.note("Warnings of the sweep", _describe_missing(metric, known), kind="warning")
+    return {"metric": metric, "mode": sweep.mode, "rows": rows, "figures": report.figures}
+
+
+def print_sweep(summary: Mapping[str, Any]) -> None:
+    """Print the tables of ``summarise_sweep``, with all their rows."""
+    for figure in summary["figures"]:
+        if figure["kind"] != "table":
+            continue
+        print_heading(printable(figure["title"]))
+        cells = [[_format_cell(cell) for cell in row] for row in figure["rows"]]
+        if len(figure["columns"]) == 1:
+            print("\n".join(f"  {row[0]}" for row in cells))
+        else:
+            print_table(figure["columns"], cells)
+
+
+def _format_cell(value: Any) -> str:
+    if value is None:
+        return "-"
+    return f"{value:.6g}" if isinstance(value, float) else printable(str(value))
+
+
+def _read_groups(run_url: str, sweep: Sweep, states: Mapping[str, str]) -> dict[str, list[_Copy]]:
+    """Return the copies of each swept job, by that job's name in the recipe."""
+    folders = folders_of(run_url)
+    diverged = diverged_jobs(run_url)
+    groups: dict[str, list[_Copy]] = {}
+    for name, job in sweep.jobs.items():
+        state = "diverged" if name in diverged else states[name]
+        groups.setdefault(job.origin, []).append(_read_copy(name, job, state, folders[name]))
+    return groups
+
+
+def _read_copy(name: str, job: SweptJob, state: str, folder: JobFolder) -> _Copy:
+    """Read the counters, the scores in the port ``results`` and the last values in the port ``metrics``."""
+    if (manifest := folder.manifest()) is None:
+        return _Copy(name=name, job=job, state=state)
+    urls = {output["name"]: folder.at(output["path"]) for output in manifest["outputs"]}
+    urls = {key: url for key, url in urls.items() if key.startswith(("metrics/", "results/"))}
+    urls = {key: url for key, url in urls.items() if storage.exists(url)}  # a port may be released
+    numbers = dict(manifest["counters"])
+    # A job that evaluates several checkpoints has a file for each step, and the last one counts.
+    if results := sorted(key for key in urls if key.startswith("results/") and key.endswith(".json")):
+        numbers |= _read_scores(urls[results[-1]])
+    records = []
+    if url := urls.get("metrics/metrics.jsonl"):
+        records = [json.loads(line) for line in storage.read_bytes(url).splitlines()]
+    for record in records:
+        numbers |= {key: value for key, value in record.items() if _is_finite(value)}
+    # A training whose guard skips any number of steps is complete, but its earlier values mean nothing.
+    if records and None in (records[-1].get("loss", 0.0), records[-1].get("gradient_norm", 0.0)):
+        return _Copy(name=name, job=job, state="diverged", records=records)
+    return _Copy(name=name, job=job, state=state, numbers=numbers, records=records)
+
+
+def _read_scores(url: str) -> dict[str, float]:
+    """Return ``BENCHMARK.METRIC`` -> score, of a file of results; nothing if it is of another format."""
+    results = storage.read_json(url)
+    if not isinstance(results, Mapping) or results.get("format") != "tokenmill.results":
+        return {}
+    return {
+        f"{name}.{metric}": score["value"]
+        for name, entry in {**results["tasks"], **results["groups"]}.items()
+        for metric, score in entry["metrics"].items()
+        if _is_finite(score["value"])
+    }
+
+
+def _is_finite(value: object) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
+
+
+def _rank(copies: Sequence[_Copy], metric: str, mode: str) -> list[_Copy]:
+    """Return the copies with the best first, and those without the metric last."""
+    sign = 1 if mode == "min" else -1
+    return sorted(
+        copies, key=lambda copy: sign * copy.numbers[metric] if metric in copy.numbers else math.inf
+    )
+
+
+def _add_table(report: Report, ranked: Sequence[_Copy], metric: str) -> list[dict[str, Any]]:
+    """Add the table of the copies of one job, and return its rows as mappings."""
+    rows = [
+        {
+            "job": copy.name,
+            "origin": copy.job.origin,
+            "values": dict(copy.job.values),
+            "overrides": list(copy.job.overrides),
+            "state": copy.state,
+            "value": copy.numbers.get(metric),
+            "is_best": metric in copy.numbers and copy.numbers[metric] == ranked[0].numbers[metric],
+        }
+        for copy in ranked
+    ]
+    cells = [
+        [copy.name, *copy.job.values.values(), row["value"], _describe(copy, is_best=bool(row["is_best"]))]
+        for copy, row in zip(ranked, rows, strict=True)
+    ]
+    columns = ["job", *_short_keys(list(ranked[0].job.values)), metric, "note"]
+    report.table(f"Sweep of {ranked[0].job.origin}", columns=columns, rows=cells)
+    return rows
+
+
+def _describe(copy: _Copy, *, is_best: bool) -> str:
+    notes = ["best"] if is_best else [] if copy.state == "complete" else [copy.state]
+    return ", ".join([*notes, *(f"with {text}" for text in copy.job.overrides)])
+
+
+def _short_keys(keys: Sequence[str]) -> list[str]:
+    """Return the last part of each dotted key, or the whole key if another one ends alike.
+
+    >>> _short_keys(["jobs.train.config.seed", "jobs.a.config.beta", "jobs.b.config.beta"])
+    ['seed', 'jobs.a.config.beta', 'jobs.b.config.beta']
+    """
+    ends = [key.removesuffix("+").rpartition(".")[2] for key in keys]
+    return [end if ends.count(end) == 1 else key for key, end in zip(keys, ends, strict=True)]
+
+
+def _add_curves(report: Report, copies: Sequence[_Copy], metric: str) -> None:
+    """Plot the metric of the copies of a training over steps; their loss if the metric has no curve."""
+    has_curve = any(len(_points(copy, metric)) > 1 for copy in copies)
+    name = metric if has_curve else "loss"
+    lines = {copy.name: points for copy in copies if (points := _points(copy, name))}
+    if not lines:
+        return
+    title = f"Curves of {copies[0].job.origin}"
+    if len(lines) > _MAX_CURVES:
+        title += f": {_MAX_CURVES} of {len(lines)}"
+        lines = dict(list(lines.items())[:_MAX_CURVES])
+    if name.endswith("loss"):
+        first_losses = [points[0][1] for copy in copies if (points := _points(copy, "loss"))]
+        lines = _cut_rising(lines, _MAX_RISE * max(first_losses, default=math.inf))
+    report.series(title, x_label="step", y_label=name, lines=lines)
+
+
+def _cut_rising(lines: Mapping[str, list[list[float]]], limit: float) -> dict[str, list[list[float]]]:
+    """Return the lines without their points above a positive limit; the label of such a line says so."""
+    cut = {}
+    for label, points in lines.items():
+        kept = [point for point in points if point[1] <= limit or limit <= 0]
+        highest = max(value for _, value in points)
+        cut[label if len(kept) == len(points) else f"{label} (off the plot, up to {highest:.3g})"] = kept
+    return cut
+
+
+def _points(copy: _Copy, name: str) -> list[list[float]]:
+    # A last held-out loss on a larger sample is also measured on the usual one, which the curve stays on.
+    values = ((each.get("step"), each.get(f"usual_{name}", each.get(name))) for each in copy.records)
+    return [[step, value] for step, value in values if step is not None and _is_finite(value)]
+
+
+def _describe_missing(metric: str, known: set[str]) -> str:
+    names = sorted(known, key=lambda name: ("." not in name, name))  # the scores of benchmarks first
+    listed = ", ".join(names[:_MAX_NAMES]) + (", …" if len(names) > _MAX_NAMES else "")
+    hint = f"; {near}" if (near := nearest(metric, known)) else "."
+    return (
+        f"No job has the metric {metric!r}, so none is marked as the best{hint} "
+        f"The same command with --set sweep.metric=NAME repeats no job. Known: {listed or 'none'}"
+    )

@@ -1,0 +1,90 @@
+"""Jobs that read all copies of a swept job. They belong to no member, and are added after the merge.
+
+inputs: {train-*: train-*.metrics}     ──▶  {train-seed1: train-seed1.metrics, train-seed2: …}
+config: {lines: {all: [train-*]}}      ──▶  {lines: {all: [train-seed1, train-seed2]}}
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from tokenmill import config
+from tokenmill.config import Place
+from tokenmill.errors import ConfigError
+from tokenmill.executors.job import Recipe
+from tokenmill.recipes.building import with_added_jobs
+from tokenmill.recipes.draft import RecipeDraft
+from tokenmill.recipes.references import resolve_input_references
+
+__all__ = ["add_gathering_jobs", "find_gathering_jobs", "without_stars"]
+
+_ALL_COPIES = re.compile(r"([\w-]+)-\*(\.[\w-]+)?")
+
+
+def find_gathering_jobs(draft: RecipeDraft) -> set[str]:
+    """Return the jobs that read ``JOB-*``, and those that come after one of them."""
+    sources = {name: _sources(draft, name) for name in draft.jobs}
+    found = {name for name, read in sources.items() if any(map(_ALL_COPIES.fullmatch, read))}
+    while later := {name for name, read in sources.items() if name not in found and found & read}:
+        found |= later
+    return found
+
+
+def add_gathering_jobs(recipe: Recipe, draft: RecipeDraft) -> Recipe:
+    """Return a merged recipe with the jobs of a draft, in which ``JOB-*`` stands for each copy of a job.
+
+    Raises:
+        ConfigError: such a job is not swept, or an added job is wrong.
+    """
+    copies: dict[str, list[str]] = {}
+    for name, job in recipe.sweep.jobs.items() if recipe.sweep else ():
+        copies.setdefault(job.origin, []).append(name)
+    draft = resolve_input_references(draft)
+    return with_added_jobs(recipe, replace(draft, jobs=_expand(draft.jobs, copies, draft.place.at("jobs"))))
+
+
+def without_stars(draft: RecipeDraft) -> RecipeDraft:
+    """Return the draft with ``JOB`` in place of ``JOB-*``, for an outline of the file."""
+    copies = {name: [name] for name in draft.jobs}
+    jobs = {name: draft.jobs[name] for name in find_gathering_jobs(draft)}
+    return replace(draft, jobs={**draft.jobs, **_expand(jobs, copies, draft.place.at("jobs"))})
+
+
+def _sources(draft: RecipeDraft, job: str) -> set[str]:
+    after = draft.jobs[job].get("after")
+    named = [*draft.inputs_of(job).values(), *(after if isinstance(after, list | tuple) else ())]
+    return {str(reference).partition(".")[0] for reference in named}
+
+
+def _expand(value: Any, copies: Mapping[str, Sequence[str]], place: Place) -> Any:
+    """Return a value in whose lists and mappings each ``JOB-*`` is repeated for the copies of the job."""
+    if isinstance(value, list):
+        items: list[Any] = []
+        for index, item in enumerate(value):
+            at = place.at(index)
+            items += _references(item, copies, at).values() or [_expand(item, copies, at)]
+        return items
+    if not isinstance(value, Mapping):
+        return value
+    pairs = {}
+    for key, item in value.items():
+        if not (references := _references(item, copies, place.at(key))):
+            pairs[key] = _expand(item, copies, place.at(key))
+        elif "*" in str(key):
+            pairs |= {key.replace("*", labels): text for labels, text in references.items()}
+        else:
+            fix = f"write {key}-*: {item}"
+            raise ConfigError("one key for all copies of a job", where=str(place.at(key)), got=item, fix=fix)
+    return pairs
+
+
+def _references(value: Any, copies: Mapping[str, Sequence[str]], place: Place) -> dict[str, str]:
+    """Return what ``JOB-*`` or ``JOB-*.port`` stands for, by the labels of each copy; else nothing."""
+    if not (isinstance(value, str) and (match := _ALL_COPIES.fullmatch(value))):
+        return {}
+    if match[1] not in copies:
+        if not {"inputs", "after"} & set(place.path[2:3]):  # in a config it may be a glob
+            return {}
+        raise config.unknown("swept job", match[1], copies, place)
+    return {name.removeprefix(f"{match[1]}-"): name + (match[2] or "") for name in copies[match[1]]}

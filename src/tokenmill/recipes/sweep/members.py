@@ -1,0 +1,147 @@
+"""Loading of a sweep. Each member is the recipe with its values as overrides, and goes through all passes.
+
+So a sweep takes every key that ``--set`` takes, and references, budgets and benchmarks follow the values.
+"""
+
+import itertools
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+
+from tokenmill import config
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.job import Recipe
+from tokenmill.recipes.draft import RecipeDraft
+from tokenmill.recipes.sweep.gathering import add_gathering_jobs, find_gathering_jobs
+from tokenmill.recipes.sweep.merging import Member, MergedMembers
+from tokenmill.recipes.sweep.section import SweepSection
+
+__all__ = ["load_sweep"]
+
+Read = Callable[[Sequence[str]], RecipeDraft]
+Finish = Callable[[RecipeDraft], Recipe]
+
+
+def load_sweep(
+    section: SweepSection, values: config.Values, overrides: Sequence[str], read: Read, finish: Finish
+) -> Recipe:
+    """Return the one recipe of all members of a sweep.
+
+    Args:
+        section: the sweep.
+        values: the rest of the recipe's file.
+        overrides: they apply to all members, except those that name one copy, as ``jobs.train-seed1.…``.
+        read: returns the draft of the recipe's file with some overrides.
+        finish: takes a draft through the passes, and builds it.
+
+    Raises:
+        ConfigError: a member is wrong, or two are the same.
+        InputError: an input of a member is missing.
+    """
+    written = _as_written(values)
+    of_copies = [text for text in overrides if _may_name_copy(text, section, written)]
+    common = [text for text in overrides if text not in of_copies]
+    loader = _MemberLoader(section, common, read, finish, find_gathering_jobs(written))
+    members = list(itertools.product(*(range(len(axis.choices)) for axis in section.axes)))
+    merged = MergedMembers(section, {member: loader.load(member) for member in members})
+    by_copy: dict[str, list[str]] = {}
+    for text in of_copies:
+        name = config.parse_override(text)[0][1]
+        if name not in merged.copies:
+            raise config.unknown("job", name, {*merged.copies, *written.jobs}, f"--set {text}")
+        by_copy.setdefault(name, []).append(text.lstrip().removeprefix(f"jobs.{name}"))
+    # Only the copy is taken from such a recipe: another job that refers to its values may be shared.
+    overridden = {
+        name: (loader.load_copy(name, *merged.copies[name], tails), [tail.lstrip(".") for tail in tails])
+        for name, tails in by_copy.items()
+    }
+    recipe = merged.build_recipe(overridden)
+    _check_metric(section, recipe)
+    return add_gathering_jobs(recipe, loader.read(members[0])[1])
+
+
+class _MemberLoader:
+    """Loads members, and gives their errors the place at which the user wrote the sweep."""
+
+    def __init__(
+        self, section: SweepSection, overrides: Sequence[str], read: Read, finish: Finish, gathering: set[str]
+    ) -> None:
+        self._section = section
+        self._overrides = overrides
+        self._read = read
+        self._finish = finish
+        self._gathering = gathering  # they stay so, even if an override replaces their JOB-* by names
+
+    def read(self, member: Member, more: Sequence[str] = ()) -> tuple[RecipeDraft, RecipeDraft]:
+        """Return the draft of a member's jobs, and that of the jobs which gather all members."""
+        own = [axis.choices[index].override for axis, index in zip(self._section.axes, member, strict=True)]
+        draft = self._read([*self._overrides, *own, *more])
+        gathering = self._gathering | find_gathering_jobs(draft)
+        return _with_jobs(draft, draft.jobs.keys() - gathering), _with_jobs(draft, gathering)
+
+    def load(self, member: Member, more: Sequence[str] = ()) -> Recipe:
+        """Return the recipe of a member."""
+        try:
+            return self._finish(self.read(member, more)[0])
+        except (ConfigError, InputError) as error:
+            raise _moved(error, self._place_of(error.where, member)) from None
+
+    def load_copy(self, name: str, origin: str, member: Member, tails: Sequence[str]) -> Recipe:
+        """Return the recipe of a member with overrides of one job; ``tails`` follow its name in them."""
+        try:
+            return self.load(member, [f"jobs.{origin}{tail}" for tail in tails])
+        except (ConfigError, InputError) as error:
+            raise _moved(error, error.where.replace(f"jobs.{origin}.", f"jobs.{name}.")) from None
+
+    def _place_of(self, where: str, member: Member) -> str:
+        """Return the place of an error, with the line or the option of a swept key for its override."""
+        source = self._section.place.source
+        chosen = [(axis, axis.choices[index]) for axis, index in zip(self._section.axes, member, strict=True)]
+        for axis, choice in chosen:
+            if (typed := f"--set {choice.override}") in where:
+                return where.replace(typed, axis.origin if source in where else f"{source} {axis.origin}")
+        if not any(member):  # the first member also fails for what is wrong in all of them
+            return where
+        values = ", ".join(f"{axis.key}={choice.shown}" for axis, choice in chosen)
+        return f"{where}, in the member {values}"
+
+
+def _moved(error: ConfigError | InputError, where: str) -> Exception:
+    return type(error)(error.what, where=where, expected=error.expected, got=error.got, fix=error.fix)
+
+
+def _as_written(values: config.Values) -> RecipeDraft:
+    """Return the jobs of a file unchecked, since their references may need the overrides."""
+    jobs = values.mapping.get("jobs")
+    named = jobs.items() if isinstance(jobs, Mapping) else ()
+    return RecipeDraft(
+        jobs={name: job for name, job in named if isinstance(job, Mapping)},
+        inputs={},
+        place=values.place,
+        benchmarks=values.mapping.get("benchmarks"),
+    )
+
+
+def _with_jobs(draft: RecipeDraft, names: Collection[str]) -> RecipeDraft:
+    return replace(draft, jobs={name: job for name, job in draft.jobs.items() if name in names})
+
+
+def _may_name_copy(text: str, section: SweepSection, written: RecipeDraft) -> bool:
+    """Return whether an override names no job of the file, but one that ends as the name of a copy does."""
+    path = config.parse_override(text)[0]
+    if path[0] != "jobs" or len(path) < 2 or path[1] in written.jobs:
+        return False
+    if written.benchmarks is None:  # else the section may add a job of this name to every member
+        return True
+    labels = [choice.label for axis in section.axes for choice in axis.choices]
+    return any(f"-{label}-" in f"{path[1]}-" for label in labels)
+
+
+def _check_metric(section: SweepSection, recipe: Recipe) -> None:
+    """Refuse a metric of a job that is not swept; the names of metrics are known only from the results."""
+    origins = {job.origin for job in recipe.sweep.jobs.values()} if recipe.sweep else set()
+    if not origins:
+        where = f"{section.place.source} {section.axes[0].origin}"
+        raise ConfigError("no job depends on the sweep", where=where, fix="sweep a key that a job uses")
+    job, colon, _ = section.metric.partition(":")
+    if colon and job not in origins:
+        raise config.unknown("swept job", job, origins, section.place.at("metric"))

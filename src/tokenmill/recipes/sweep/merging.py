@@ -1,0 +1,183 @@
+"""The recipes of a sweep's members as one recipe, in which nothing is computed twice.
+
+A job or an input depends on a swept key if it differs between two members that differ only in that key, or if
+it reads something that does. It gets one copy for each combination of the keys that it depends on.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from tokenmill import moved
+from tokenmill.errors import ConfigError
+from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.planning.budget import BudgetSplit
+from tokenmill.executors.planning.sweep import Sweep, SweptJob
+from tokenmill.recipes.sweep.section import SweepSection, short_hash
+
+__all__ = ["Member", "MergedMembers"]
+
+Member = tuple[int, ...]
+"""For each axis of a sweep, the index of its value."""
+_MAX_NAME = 64
+_JOB_FIELDS = {
+    "tokenmill.evaluation.follow.run": "folder",
+    "tokenmill.alignment.reinforcement.rollouts.run": "trainer",
+}
+"""Entries that run beside another job -> the field of their config that names it."""
+
+
+class MergedMembers:
+    """The jobs and inputs of all members, with the names that they have in the one recipe.
+
+    Raises:
+        ConfigError: two values of a key give the same jobs.
+    """
+
+    def __init__(self, section: SweepSection, recipes: Mapping[Member, Recipe]) -> None:
+        self._section = section
+        self._recipes = recipes
+        self._parts = {member: _parts_of(recipe) for member, recipe in recipes.items()}
+        self._axes_of: dict[str, set[int]] = {name: set() for parts in self._parts.values() for name in parts}
+        self._find_differences()
+        self._inherit_differences()
+        self.copies: dict[str, tuple[str, Member]] = {}
+        """Name of each job -> its name in the recipe, and the first member that has it."""
+        order = {job.name: None for recipe in recipes.values() for job in recipe.in_order()}
+        for origin in order:
+            for member, parts in self._parts.items():
+                if isinstance(parts.get(origin), Job):
+                    self._add_copy(origin, member)
+
+    def name_of(self, origin: str, member: Member) -> str:
+        """Return the name that a job or an input of a member has in the merged recipe."""
+        axes = sorted(self._axes_of.get(origin, ()))
+        name = "-".join([origin, *(self._section.axes[axis].choices[member[axis]].label for axis in axes)])
+        if len(name) <= _MAX_NAME:
+            return name
+        digest = short_hash(name)
+        return f"{name[: _MAX_NAME - len(digest) - 1]}-{digest}"
+
+    def build_recipe(self, overridden: Mapping[str, tuple[Recipe, Sequence[str]]]) -> Recipe:
+        """Return the merged recipe.
+
+        Args:
+            overridden: name of a copy -> its member's recipe with the copy's own overrides, and these.
+        """
+        jobs = []
+        swept = {}
+        sources = list(self._recipes.items())
+        for name, (origin, member) in self.copies.items():
+            recipe, overrides = overridden.get(name, (self._recipes[member], ()))
+            sources += [(member, recipe)] if overrides else []
+            jobs += [self._rename(job, member) for job in recipe.jobs if job.name == origin]
+            if values := self._values_of(origin, member):
+                swept[name] = SweptJob(origin=origin, values=values, overrides=tuple(overrides))
+        inputs = {
+            self.name_of(name, member): paths
+            for member, recipe in sources
+            for name, paths in recipe.inputs.items()
+        }
+        first = sources[0][1]
+        section = self._section
+        return replace(
+            first,
+            inputs=inputs,
+            jobs=tuple(jobs),
+            results={path: result for _, recipe in sources for path, result in recipe.results.items()},
+            budget=self._with_copies(first.budget) if first.budget else None,
+            sweep=Sweep(num_members=len(self._recipes), jobs=swept, metric=section.metric, mode=section.mode),
+        )
+
+    def _find_differences(self) -> None:
+        """Record the axes in which each job and input differs by itself."""
+        for axis in range(len(self._section.axes)):
+            for member, parts in self._parts.items():
+                for index in range(member[axis]):
+                    other = self._parts[(*member[:axis], index, *member[axis + 1 :])]
+                    different = [name for name in {*parts, *other} if parts.get(name) != other.get(name)]
+                    if not different:
+                        raise self._same_jobs_error(axis, index, member[axis])
+                    for name in different:
+                        self._axes_of[name].add(axis)
+
+    def _inherit_differences(self) -> None:
+        """Give each job the axes of all that it reads or waits for."""
+        jobs = [job for recipe in self._recipes.values() for job in recipe.in_order()]
+        edges = dict.fromkeys((job.name, name) for job in jobs for name in _named_by(job))
+        has_grown = True
+        while has_grown:
+            has_grown = False
+            for child, parent in edges:
+                if not (inherited := self._axes_of.get(parent, set())) <= self._axes_of[child]:
+                    self._axes_of[child] |= inherited
+                    has_grown = True
+
+    def _add_copy(self, origin: str, member: Member) -> None:
+        name = self.name_of(origin, member)
+        known, first = self.copies.setdefault(name, (origin, member))
+        if known != origin or any(first[axis] != member[axis] for axis in self._axes_of[origin]):
+            raise ConfigError(
+                "two jobs of the sweep would have the same name",
+                where=str(self._section.place),
+                got=name,
+                fix="rename the job, or label the values in the section sweep: KEY: {LABEL: VALUE, …}",
+            )
+
+    def _values_of(self, origin: str, member: Member) -> dict[str, str]:
+        axes = self._section.axes
+        return {
+            axes[axis].key: axes[axis].choices[member[axis]].shown for axis in sorted(self._axes_of[origin])
+        }
+
+    def _rename(self, job: Job, member: Member) -> Job:
+        """Return a member's job with its own name and all names in it as they are in the merged recipe."""
+        inputs = {}
+        for key, reference in job.inputs.items():
+            source, dot, port = reference.partition(".")
+            inputs[key] = self.name_of(source, member) + dot + port
+        job = replace(
+            job,
+            name=self.name_of(job.name, member),
+            inputs=inputs,
+            after=tuple(self.name_of(name, member) for name in job.after),
+        )
+        if field := _job_field(job):
+            named = {field: self.name_of(job.config[field], member)}
+            former = {**job.former_config, **named} if job.former_config else job.former_config
+            job = replace(job, config={**job.config, **named}, former_config=former)
+        return job
+
+    def _with_copies(self, budget: BudgetSplit) -> BudgetSplit:
+        """Return the budget of the first member, whose stages count the time of all copies."""
+        stages = tuple(
+            replace(stage, jobs=tuple(name for name, copy in self.copies.items() if copy[0] in stage.jobs))
+            for stage in budget.stages
+        )
+        warning = f"this is the budget of the first member; each of the {len(self._recipes)} has one"
+        return replace(budget, stages=stages, warnings=(*budget.warnings, warning))
+
+    def _same_jobs_error(self, index: int, first: int, second: int) -> ConfigError:
+        axis = self._section.axes[index]
+        return ConfigError(
+            "two values of a sweep give the same jobs",
+            where=f"{self._section.place.source} {axis.origin}",
+            got=f"{axis.choices[first].shown} and {axis.choices[second].shown}",
+            fix="remove one of them, or sweep a key that a job of this run uses",
+        )
+
+
+def _parts_of(recipe: Recipe) -> dict[str, object]:
+    """Return the jobs and the paths of the inputs by their names, which are never the same."""
+    return {**recipe.inputs, **{job.name: job for job in recipe.jobs}}
+
+
+def _job_field(job: Job) -> str:
+    return _JOB_FIELDS.get(moved.current_name(job.entry), "")
+
+
+def _named_by(job: Job) -> Iterator[str]:
+    """Yield the names of the jobs and recipe inputs that a job reads, waits for or runs beside."""
+    yield from (reference.partition(".")[0] for reference in job.inputs.values())
+    yield from job.after
+    if field := _job_field(job):
+        yield job.config[field]

@@ -1,0 +1,346 @@
+"""The section ``sweep`` of a recipe: the swept keys with their values, and the options.
+
+``--sweep KEY=A,B`` and the argument ``sweep`` of the loader both become the override ``sweep.KEY=[A, B]``, so
+whatever passes overrides on passes a sweep on too.
+"""
+
+import hashlib
+import json
+import math
+import numbers
+import os
+import re
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from typing import Any, Literal
+
+from tokenmill import config
+from tokenmill.config import Place
+from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
+
+__all__ = [
+    "Axis",
+    "Choice",
+    "SweepOptions",
+    "SweepSection",
+    "overrides_of_mapping",
+    "overrides_of_options",
+    "read_section",
+    "short_hash",
+]
+
+_SECTION = "sweep"
+_SWEPT_SECTIONS = ("jobs", "inputs", "benchmarks", "budget", "new_tokens")
+_LABEL = re.compile(r"[A-Za-z0-9_-]{1,24}")
+_ITEM_PARTS = re.compile(r"""(?<![^\s,:\[{])(?:"(?:[^"\\]|\\.)*"|'(?:[^']|'')*')|.""", re.DOTALL)
+"""A quoted text at the beginning of a value, or else one character."""
+_MODES = {
+    "min": re.compile(r"loss|perplexity|bits_per_byte"),
+    "max": re.compile(r"accuracy|reward|margin|exact_match|pass_at|\bacc\b|\bacc_norm\b|\bf1\b"),
+}
+"""Mode -> the names of the metrics that are known to have it."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SweepOptions:
+    """The keys of the section that are not swept."""
+
+    metric: str = ""
+    """The metric that marks the best, as NAME or JOB:NAME; empty: ``heldout_loss``, or else ``loss``."""
+    mode: Literal["auto", "min", "max"] = "auto"
+    """Whether the lowest or the highest value is the best; auto: it follows from the metric's name."""
+    max_members: int = 64
+    """A sweep with more members is refused, since each key multiplies their number."""
+
+    def __post_init__(self) -> None:
+        check_range(self, "max_members", at_least=2)
+
+
+_OPTIONS = tuple(field.name for field in fields(SweepOptions))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Choice:
+    """One value of a swept key."""
+
+    override: str
+    """The override that sets it."""
+    label: str
+    """Its part of a job's name. It does not depend on the other values, so names stay when more are added."""
+    shown: str
+    """Its text in a table."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Axis:
+    """A swept key and its values."""
+
+    key: str
+    choices: tuple[Choice, ...]
+    origin: str
+    """The line of the file, or the option, that gave it."""
+
+    @property
+    def path(self) -> config.Path:
+        """The parts of the key."""
+        return config.parse_override(self.choices[0].override)[0]
+
+
+@dataclass(frozen=True, kw_only=True)
+class SweepSection:
+    """A sweep as the user has asked for it."""
+
+    axes: tuple[Axis, ...]
+    """Sorted by key, so that their order changes no name, and a mapping is set before its keys."""
+    metric: str
+    mode: str
+    place: Place
+
+
+def overrides_of_options(options: Sequence[str]) -> list[str]:
+    """Return the overrides that the options ``--sweep KEY=A,B,C`` stand for.
+
+    Commas within brackets, braces or quotes do not separate values.
+
+    >>> overrides_of_options(["jobs.a.config.betas=[0.9,0.95],[0.9,0.99]", "jobs.a.config.stop='a,b',c"])
+    ['sweep.jobs.a.config.betas=[[0.9, 0.95], [0.9, 0.99]]', 'sweep.jobs.a.config.stop=["a,b", "c"]']
+
+    Raises:
+        ConfigError: an option is malformed, or two have the same key.
+    """
+    swept: dict[str, list[Any]] = {}
+    for option in options:
+        key, equals, text = option.partition("=")
+        key = key.strip()
+        where = f"--sweep {option}"
+        if not equals or not all(key.split(".")):
+            raise ConfigError("not a sweep", where=where, expected="KEY.KEY=VALUE,VALUE", got=option)
+        if key in _OPTIONS:
+            fix = f"--set {shlex.quote(f'{_SECTION}.{option}')}"
+            raise ConfigError(f"{key} is an option of the sweep, and no key to sweep", where=where, fix=fix)
+        if key in swept:
+            fix = "give all its values in one --sweep"
+            raise ConfigError("a key is swept twice", where=where, got=key, fix=fix)
+        try:
+            swept[key] = [config.parse_override(f"{key}={item}")[1] for item in _split(text, where)]
+        except ConfigError as error:
+            raise ConfigError(
+                error.what, where=where, expected=error.expected, got=error.got, fix=error.fix
+            ) from None
+    return overrides_of_mapping(swept)
+
+
+def overrides_of_mapping(sweep: Mapping[str, Any]) -> list[str]:
+    """Return the overrides that put the keys of a mapping into the section ``sweep``.
+
+    >>> overrides_of_mapping({"jobs.train.config.seed": range(2), "metric": "loss"})
+    ['sweep.jobs.train.config.seed=[0, 1]', 'sweep.metric="loss"']
+
+    Raises:
+        ConfigError: a value is of a type that a recipe cannot hold.
+    """
+    return [f"{_SECTION}.{key}={_dump(value, f'{_SECTION}: {key}')}" for key, value in sweep.items()]
+
+
+def read_section(
+    values: config.Values, overrides: Sequence[str]
+) -> tuple[SweepSection | None, config.Values, list[str]]:
+    """Return a recipe's sweep, or None; and its file and its overrides without what belongs to the sweep.
+
+    Raises:
+        ConfigError: a key, a value or an option is wrong, or there are too many members.
+    """
+    own = [text for text in overrides if config.parse_override(text)[0][0] == _SECTION]
+    others = [text for text in overrides if text not in own]
+    rest = replace(values, mapping={key: item for key, item in values.mapping.items() if key != _SECTION})
+    section, place = _with_overrides(values, own)
+    written = {key: value for key, value in section.items() if key in _OPTIONS}
+    options = config.build(SweepOptions, written, place)
+    axes = tuple(_read_axis(key, section[key], place) for key in sorted(section) if key not in _OPTIONS)
+    if not axes:
+        if unused := [text for text in own if config.parse_override(text)[0][-1] in written]:
+            fix = "add --sweep KEY=A,B,C"
+            raise ConfigError(
+                "an option of a sweep, but no key is swept", where=f"--set {unused[0]}", fix=fix
+            )
+        return None, rest, others
+    _check_size(axes, options, place)
+    _refuse_lost_overrides(axes, others)
+    sweep = SweepSection(axes=axes, metric=options.metric, mode=_find_mode(options, place), place=place)
+    return sweep, rest, others
+
+
+def short_hash(text: str) -> str:
+    """Return six hexadecimal digits that stand for a text in a job's name."""
+    return hashlib.sha256(text.encode()).hexdigest()[:6]
+
+
+def _split(text: str, where: str) -> list[str]:
+    """Split a text at the commas that are not within brackets, braces or quotes."""
+    items = [""]
+    depth = 0
+    for part in _ITEM_PARTS.findall(text):
+        depth += (part in ("[", "{")) - (part in ("]", "}"))
+        if part == "," and not depth:
+            items.append("")
+        else:
+            items[-1] += part
+    if depth:
+        raise ConfigError("brackets do not match", where=where, got=text, fix="quote a text that has some")
+    if not all(item.strip() for item in items):
+        fix = "remove the comma, and any space after one; an empty text is '', and no value is null"
+        raise ConfigError("a value is missing", where=where, expected="KEY=A,B,C", got=text, fix=fix)
+    return [item.strip() for item in items]
+
+
+def _dump(value: Any, where: str) -> str:
+    """Return YAML on one line that the value of an override parses back to the same value."""
+    if value is None or isinstance(value, bool | str | os.PathLike):
+        return json.dumps(value, ensure_ascii=False, default=os.fspath)
+    if isinstance(value, numbers.Integral):
+        return str(int(value))
+    if isinstance(value, numbers.Real):
+        return repr(float(value)).replace("inf", ".inf").replace("nan", ".nan")
+    if isinstance(value, Mapping):
+        pairs = (f"{_dump(key, where)}: {_dump(item, where)}" for key, item in value.items())
+        return f"{{{', '.join(pairs)}}}"
+    if isinstance(value, Iterable):
+        return f"[{', '.join(_dump(item, where) for item in value)}]"
+    expected = "numbers, texts, lists or mappings"
+    raise ConfigError("a recipe cannot hold this value", where=where, expected=expected, got=repr(value))
+
+
+def _with_overrides(values: config.Values, overrides: Sequence[str]) -> tuple[dict[str, Any], Place]:
+    """Return the section with its overrides applied, and its place.
+
+    Its keys have dots in them, so an override's path below the section is one key. Null removes a key.
+    """
+    place = values.place.at(_SECTION)
+    section = _as_mapping(values.mapping.get(_SECTION), str(place))
+    origins = dict(place.origins)
+    for text in overrides:
+        path, value = config.parse_override(text)
+        key = text.partition("=")[0].strip().removeprefix(f"{_SECTION}.")
+        given = {key: value} if path[1:] else _as_mapping(value, f"--set {text}")
+        section = (section if path[1:] or config.is_merge(text) else {}) | given
+        origin = f"--set {text}"
+        if path[1:] and isinstance(value, list):
+            origin = f"--sweep {key}={','.join(_show(item) for item in value)}"
+        origins |= {(_SECTION, name): origin for name in given}
+    return {key: item for key, item in section.items() if item is not None}, replace(place, origins=origins)
+
+
+def _as_mapping(value: Any, where: str) -> dict[str, Any]:
+    if value is not None and not isinstance(value, Mapping):
+        expected = "{KEY.KEY: [VALUE, VALUE]}"
+        raise ConfigError("a sweep is no mapping", where=where, expected=expected, got=repr(value))
+    return {str(key): item for key, item in (value or {}).items()}
+
+
+def _read_axis(key: str, values: Any, place: Place) -> Axis:
+    """Return a key with its values, which are a list, or a mapping from their labels."""
+    origin = place.origins.get((_SECTION, key), _SECTION)
+    where = f"{place.source} {origin}"
+    path = key.removesuffix("+").split(".")
+    if path[0] not in _SWEPT_SECTIONS or (len(path) == 1 and not key.endswith("+")):
+        is_option = len(path) == 1 and config.nearest(key, _OPTIONS)
+        raise ConfigError(
+            f"cannot sweep {key!r}",
+            where=where,
+            expected=f"a dotted key as --set takes it, below {', '.join(_SWEPT_SECTIONS)}",
+            fix=is_option or f"write the whole key, such as jobs.JOB.config.{path[-1]}",
+        )
+    if not isinstance(values, list | Mapping) or len(values) < 2:
+        raise ConfigError(
+            "a sweep needs two values or more",
+            where=where,
+            expected=f"--sweep {key}=A,B or, in a file, {key}: [A, B]",
+            got=_dump(values, where),
+            fix=f"separate the values by commas, without brackets around them; for one: --set {key}=VALUE",
+        )
+    labelled = values.items() if isinstance(values, Mapping) else [(None, value) for value in values]
+    choices = tuple(_build_choice(key, label, value, where) for label, value in labelled)
+    labels: set[str] = set()
+    for choice in choices:
+        if choice.label in labels:
+            raise ConfigError("a value appears twice", where=where, got=choice.shown, fix="remove one")
+        labels.add(choice.label)
+    return Axis(key=key, choices=choices, origin=origin)
+
+
+def _build_choice(key: str, label: object, value: Any, where: str) -> Choice:
+    override = f"{key}={_dump(value, where)}"
+    if label is None:
+        return Choice(override=override, label=_label(key, value), shown=_show(value))
+    if not _LABEL.fullmatch(str(label)):
+        raise ConfigError(
+            "bad label", where=where, expected="1 to 24 letters, digits, _ and -", got=repr(label)
+        )
+    shown = str(label) if isinstance(value, list | Mapping) else _show(value)
+    return Choice(override=override, label=str(label), shown=shown)
+
+
+def _label(key: str, value: Any) -> str:
+    """Return the part of a job's name that stands for a value.
+
+    >>> _label("schedule.peak_learning_rate", 1e-3), _label("loss", "ipo"), _label("betas", [0.9, 0.95])
+    ('rate0_001', 'ipo', 'betas_d4d2b5')
+    """
+    word = re.sub(r"[^A-Za-z0-9]", " ", key).split()[-1]
+    if isinstance(value, float):
+        return word + repr(value).removesuffix(".0").replace(".", "_").replace("+", "")
+    if value is None or isinstance(value, bool):
+        return f"{word}_{_show(value)}"
+    if isinstance(value, int):
+        return f"{word}{value}"
+    if isinstance(value, str) and _LABEL.fullmatch(value):
+        return value
+    return f"{word}_{short_hash(_dump(value, key))}"
+
+
+def _show(value: Any) -> str:
+    """Return a value as it would be typed after ``--sweep``."""
+    return value if isinstance(value, str) and value and "," not in value else _dump(value, _SECTION)
+
+
+def _check_size(axes: Sequence[Axis], options: SweepOptions, place: Place) -> None:
+    num_members = math.prod(len(axis.choices) for axis in axes)
+    if num_members > options.max_members:
+        lines = [axis.origin for axis in axes if not axis.origin.startswith("--")]
+        raise ConfigError(
+            f"a sweep of {num_members:,} members",
+            where=f"{place.source} {', '.join(lines) or '--sweep'}",
+            expected=f"at most {options.max_members}",
+            got=" x ".join(f"{len(axis.choices)} values of {axis.key}" for axis in axes),
+            fix=f"every combination is a member; give fewer values, or --set sweep.max_members={num_members}",
+        )
+
+
+def _refuse_lost_overrides(axes: Sequence[Axis], overrides: Sequence[str]) -> None:
+    """Refuse an override of a value that the sweep replaces in every member."""
+    for axis in axes:
+        for text in () if axis.key.endswith("+") else overrides:
+            if config.parse_override(text)[0][: len(axis.path)] == axis.path:
+                raise ConfigError(
+                    "a key is both set and swept",
+                    where=f"--set {text}",
+                    got=f"{axis.key}, swept by {axis.origin}",
+                    fix=f"leave the override out, or end the sweep of this key: --set sweep.{axis.key}=null",
+                )
+
+
+def _find_mode(options: SweepOptions, place: Place) -> str:
+    if options.mode != "auto":
+        return options.mode
+    name = re.split(r"[.:]", options.metric or "loss")[-1]
+    modes = [mode for mode, pattern in _MODES.items() if pattern.search(name)]
+    if len(modes) != 1:
+        raise ConfigError(
+            "it is not known whether a low or a high value of the metric is the best",
+            where=str(place.at("metric")),
+            got=options.metric,
+            fix="--set sweep.mode=min, or --set sweep.mode=max",
+        )
+    return modes[0]
