@@ -22,7 +22,7 @@ from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.inputs.model_names import hub_name, path_or_hub
 from tokenmill.executors.inputs.other_runs import results_of
 from tokenmill.executors.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
-from tokenmill.executors.run_state import folders_of
+from tokenmill.executors.run_state import folders_of, refuse_swept
 from tokenmill.models.by_name import fetch_model
 from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
@@ -237,6 +237,7 @@ def _last(run: str, port: str, fix: str) -> str:
     results = results_of(folders_of(storage.absolute(run)).values())
     if not (found := [result for result in results if result.endswith(f".{port}")]):
         raise InputError(f"the run has no {port}", where=run, expected="a complete job with one", fix=fix)
+    refuse_swept(storage.absolute(run), found[-1].partition(".")[0], port)
     return f"{run}:{found[-1]}"
 
 

@@ -8,6 +8,7 @@ latest/<name>/<port>/     links to what complete jobs have written, see ``tokenm
 report.json, report.html
 """
 
+import shlex
 import socket
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -44,6 +45,7 @@ __all__ = [
     "queue_of",
     "read_run",
     "recipe_status",
+    "refuse_swept",
 ]
 
 State = Literal["waiting", "planned", "running", "complete", "failed", "cancelled", "stopped"]
@@ -137,6 +139,23 @@ def excused_jobs(run_url: str) -> set[str]:
     origins = {job.origin for job in sweep.jobs.values()}
     remaining = {job.origin for name, job in sweep.jobs.items() if name not in diverged}
     return diverged if remaining == origins and diverged <= sweep.jobs.keys() else set()
+
+
+def refuse_swept(run_url: str, job: str, port: str) -> None:
+    """Refuse to take a job's output for that of the whole run if the job is one of a sweep's copies.
+
+    Raises:
+        InputError: it is.
+    """
+    sweep = recorded_sweep(read_run(run_url))
+    if sweep and job in sweep.jobs:
+        option = "--tokenizer " if port == "tokenizer" else ""
+        named = option + shlex.quote(f"{run_url}:{job}.{port}")
+        raise InputError(
+            f"the run is a sweep, and has a {port} for each member",
+            where=run_url,
+            fix=f"name one, such as {named}; `tokenmill report {shlex.quote(run_url)}` shows the best",
+        )
 
 
 def find_shard(run_url: str, target: str) -> tuple[str, int | None]:

@@ -18,7 +18,7 @@ from tokenmill.errors import InputError
 from tokenmill.executors.inputs.model_names import hub_name, open_hub_model, path_or_hub
 from tokenmill.executors.inputs.weights_origin import refuse_adapter
 from tokenmill.executors.job import Piece
-from tokenmill.executors.run_state import folders_of
+from tokenmill.executors.run_state import folders_of, refuse_swept
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
 from tokenmill.inference.memory_check import check_memory
@@ -200,10 +200,14 @@ def folder_of(place: str, port: str) -> str:
 def _results(run: str, port: str, place: str, job: str = "") -> list[str]:
     """Folders that the complete jobs of a run have written to a port, in order of the jobs."""
     folders = []
-    for folder in folders_of(run, job).values():
+    last = ""
+    for name, folder in folders_of(run, job).items():
         outputs: Sequence[Mapping[str, str]] = (folder.manifest() or {}).get("outputs", ())
         paths = {item["path"].rpartition("/")[0] for item in outputs if item["name"].startswith(f"{port}/")}
         folders += [folder.at(path) for path in sorted(paths)]
+        last = name if paths else last
+    if not job:
+        refuse_swept(run, last, port)
     if not folders:
         raise InputError(
             f"the run has no {port} yet",

@@ -13,7 +13,7 @@ from tokenmill.executors.job import Recipe
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.sweep.gathering import add_gathering_jobs, find_gathering_jobs
 from tokenmill.recipes.sweep.merging import Member, MergedMembers
-from tokenmill.recipes.sweep.section import SweepSection
+from tokenmill.recipes.sweep.section import SweepSection, split_by_job
 
 __all__ = ["load_sweep"]
 
@@ -38,6 +38,7 @@ def load_sweep(
         InputError: an input of a member is missing.
     """
     written = _as_written(values)
+    overrides = [part for text in overrides for part in split_by_job(text)]
     of_copies = [text for text in overrides if _may_name_copy(text, section, written)]
     common = [text for text in overrides if text not in of_copies]
     loader = _MemberLoader(section, common, read, finish, find_gathering_jobs(written))

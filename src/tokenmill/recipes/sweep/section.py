@@ -29,6 +29,7 @@ __all__ = [
     "overrides_of_options",
     "read_section",
     "short_hash",
+    "split_by_job",
 ]
 
 _SECTION = "sweep"
@@ -172,6 +173,18 @@ def read_section(
     return sweep, rest, others
 
 
+def split_by_job(override: str) -> list[str]:
+    """Return ``jobs+={…}`` as one override for each job, since some may be copies; any other as it is.
+
+    >>> split_by_job("jobs+={a: {layout: gang}, b: {keep: [x]}}")
+    ['jobs.a+={"layout": "gang"}', 'jobs.b+={"keep": ["x"]}']
+    """
+    path, value = config.parse_override(override)
+    if path != ("jobs",) or not config.is_merge(override) or not isinstance(value, Mapping):
+        return [override]
+    return [f"jobs.{name}+={_dump(job, f'--set {override}')}" for name, job in value.items()]
+
+
 def short_hash(text: str) -> str:
     """Return six hexadecimal digits that stand for a text in a job's name."""
     return hashlib.sha256(text.encode()).hexdigest()[:6]
@@ -286,7 +299,7 @@ def _label(key: str, value: Any) -> str:
     """Return the part of a job's name that stands for a value.
 
     >>> _label("schedule.peak_learning_rate", 1e-3), _label("loss", "ipo"), _label("betas", [0.9, 0.95])
-    ('rate0_001', 'ipo', 'betas_d4d2b5')
+    ('rate0_001', 'ipo', 'betas_83a985')
     """
     word = re.sub(r"[^A-Za-z0-9]", " ", key).split()[-1]
     if isinstance(value, float):

@@ -1,0 +1,133 @@
+"""A sweep through the command line, with jobs whose losses and scores are a formula of their values."""
+
+import json
+from dataclasses import dataclass
+
+import pytest
+import yaml
+from typer.testing import CliRunner
+
+from tokenmill.cli import app
+from tokenmill.errors import DivergenceError, InputError
+from tokenmill.executors.job import Task
+from tokenmill.executors.run_state import folders_of, refuse_swept
+
+RATE = "jobs.train.config.rate"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    rate: float = 1.0
+
+
+def train(config: Options, task: Task) -> None:
+    """The loss is lowest at the rate 2, and diverges from 100 on."""
+    if config.rate < 0:
+        raise InputError("no divergence")
+    if config.rate >= 100:
+        raise DivergenceError("the loss is not finite")
+    last = None if config.rate == 50 else 1.0 + abs(config.rate - 2)
+    with task.output("metrics/metrics.jsonl") as file:
+        for step, loss in ((1, 5.0), (2, last)):
+            file.write(json.dumps({"step": step, "loss": loss, "rate": config.rate}).encode() + b"\n")
+
+
+def evaluate(config: Options, task: Task) -> None:
+    """The accuracy grows with the rate of the training."""
+    with open(task.inputs("metrics")[0].url) as file:
+        score = {"value": json.loads(file.readline())["rate"] / 100}
+    results = {
+        "format": "tokenmill.results",
+        "tasks": {"quiz": {"metrics": {"accuracy": score}}},
+        "groups": {},
+    }
+    with task.output("results/results.json") as file:
+        file.write(json.dumps(results).encode())
+
+
+class Sweep:
+    def __init__(self, folder):
+        self.run = folder / "run"
+        self.recipe = folder / "recipe.yaml"
+        whole = {"sharding": {"mode": "whole"}}
+        self.jobs = {
+            "train": {"entry": f"{__name__}.train", **whole},
+            "evaluate": {"entry": f"{__name__}.evaluate", "inputs": {"metrics": "train.metrics"}, **whole},
+        }
+
+    def start(self, rates, *more):
+        self.recipe.write_text(yaml.safe_dump({"name": "small", "jobs": self.jobs}, sort_keys=False))
+        swept = ["--sweep", f"{RATE}={rates}"] if rates else []
+        return invoke("run", self.recipe, "--run-dir", self.run, "--executor", "local", *swept, *more)
+
+    @property
+    def report(self):
+        return json.loads((self.run / "report.json").read_text())
+
+    @property
+    def rows(self):
+        return [
+            (row["job"], row["value"], row["state"], row["is_best"]) for row in self.report["sweep"]["rows"]
+        ]
+
+
+def invoke(*words):
+    return CliRunner().invoke(app, list(map(str, words)))
+
+
+@pytest.fixture
+def sweep(tmp_path):
+    return Sweep(tmp_path)
+
+
+def test_a_member_that_diverges_is_a_row_and_the_run_is_complete(sweep):
+    result = sweep.start("100,50,1,2,20")
+    assert result.exit_code == 0, result.output
+    expected = [
+        ("train-rate2", 1.0, "complete", True),
+        ("train-rate1", 2.0, "complete", False),
+        ("train-rate20", 19.0, "complete", False),
+        ("train-rate100", None, "diverged", False),
+        ("train-rate50", None, "diverged", False),
+    ]
+    assert sweep.rows == expected
+    assert ["train-rate2", "2", "1", "best"] in [line.split() for line in result.output.splitlines()]
+    lines = sweep.report["sweep"]["figures"][1]["lines"]
+    assert lines["train-rate1"] == [[1, 5.0], [2, 2.0]]
+    assert lines["train-rate20 (off the plot, up to 19)"] == [[1, 5.0]]
+    assert "Sweep of train" in (sweep.run / "report.html").read_text()
+    assert invoke("status", sweep.run, "--quiet").output == "complete\n"
+    assert invoke("resume", sweep.run).exit_code == 0
+    assert sweep.rows == expected
+    with pytest.raises(InputError, match=r"run:train-rate1\.metrics"):
+        refuse_swept(str(sweep.run), "train-rate1", "metrics")
+
+
+def test_more_values_and_another_metric_repeat_no_job(sweep):
+    sweep.start("1,100")
+    before = {name: folder.attempts() for name, folder in folders_of(str(sweep.run)).items()}
+    assert "did you mean 'quiz.accuracy'" in sweep.start("1,100", "--set", "sweep.metric=quz.accuracy").output
+    sweep.start("3,1,100", "--set", "sweep.metric=quiz.accuracy")
+    assert sweep.rows == [
+        ("evaluate-rate3", 0.03, "complete", True),
+        ("evaluate-rate1", 0.01, "complete", False),
+        ("evaluate-rate100", None, "diverged", False),
+    ]
+    assert {name: folders_of(str(sweep.run))[name].attempts() for name in before} == before
+    sweep.start("")
+    assert "sweep" not in sweep.report
+
+
+@pytest.mark.parametrize(("rates", "failed"), [("100,200", "train-rate100"), ("1,-1", "train-rate-1")])
+def test_the_run_fails_if_all_members_diverge_or_one_has_another_error(sweep, rates, failed):
+    result = sweep.start(rates)
+    assert result.exit_code == 1
+    assert f"{failed}: 1 of 1 shards failed" in result.output
+    assert "Sweep of " in result.output
+    assert sweep.report["totals"]["state"] == "failed"
+
+
+def test_the_run_fails_if_a_job_needs_the_member_that_diverged(sweep):
+    sweep.jobs["evaluate"]["inputs"] = {"train-*": "train-*.metrics"}
+    assert sweep.start("1,100").exit_code == 1
+    assert sweep.rows[0] == ("train-rate1", 2.0, "complete", True)

@@ -1,0 +1,158 @@
+"""A sweep has the jobs of single runs with its values, each once, and bad sweeps are refused on loading."""
+
+from pathlib import Path
+
+import pytest
+
+from tokenmill import recipes
+from tokenmill.errors import ConfigError
+from tokenmill.executors.graph import lay_out
+
+RATE = "jobs.train.config.schedule.peak_learning_rate"
+SEED = "jobs.train.config.seed"
+VOCABULARY = "jobs.tokenizer.config.vocab_size"
+
+
+def load(*sweeps, overrides=(), name="llama-10m"):
+    return recipes.load_recipe(name, [*overrides, *recipes.overrides_of_options(sweeps)], need_inputs=False)
+
+
+def identities(recipe):
+    return {name: node.identity for name, node in lay_out(recipe, "memory://no-run").items()}
+
+
+def job_of(recipe, name):
+    return next(job for job in recipe.jobs if job.name == name)
+
+
+def test_members_are_the_jobs_of_single_runs_and_share_their_parents():
+    swept = identities(load(f"{RATE}=1e-3,1e-2", f"{SEED}=1,2"))
+    expected = {}
+    for rate, label in (("1e-3", "rate0_001"), ("1e-2", "rate0_01")):
+        for seed in (1, 2):
+            single = identities(load(overrides=[f"{RATE}={rate}", f"{SEED}={seed}"]))
+            expected[f"train-{label}-seed{seed}"] = single.pop("train")
+            expected |= single
+    assert swept == expected
+
+
+def test_a_job_is_copied_only_for_the_keys_that_reach_it():
+    recipe = load(f"{VOCABULARY}=1024,2048", f"{SEED}=1,2")
+    assert [job.name for job in recipe.jobs if "tokens" in job.name] == ["tokens-size1024", "tokens-size2048"]
+    assert job_of(recipe, "train-size2048-seed1").inputs["tokens"] == "tokens-size2048.train"
+
+
+def test_more_values_and_another_order_keep_the_earlier_jobs():
+    before = identities(load(f"{RATE}=1e-3,1e-2", f"{SEED}=1,2"))
+    after = identities(load(f"{SEED}=2,1", f"{RATE}=0.003,0.01,0.001"))
+    assert before.items() < after.items()
+    assert after.keys() - before.keys() == {"train-rate0_003-seed1", "train-rate0_003-seed2"}
+
+
+def test_option_mapping_override_and_section_are_one_sweep(tmp_path):
+    path = tmp_path / "mine.yaml"
+    path.write_text(Path(recipes.find_recipe("llama-10m")).read_text() + f"sweep:\n  {SEED}: [1, 2]\n")
+    expected = load(f"{SEED}=1,2")
+    assert load(name=str(path)) == expected
+    assert recipes.load_recipe("llama-10m", need_inputs=False, sweep={SEED: range(1, 3)}) == expected
+    assert load(overrides=[f"sweep={{{SEED}: [1, 2]}}"]) == expected
+    assert load(overrides=[f"sweep.{SEED}=null"], name=str(path)) == load()
+
+
+def test_an_input_can_be_swept():
+    recipe = load("inputs.documents=/a,'/b,c'")
+    read = [recipe.inputs[job.inputs["documents"]] for job in recipe.jobs if job.name.startswith("tokens-")]
+    assert read == [("/a",), ("/b,c",)]
+
+
+def test_dpo_shares_its_reference_unless_a_reference_to_the_key_changes_it():
+    assert [job.name for job in load("jobs.dpo.config.loss=sigmoid,ipo", name="dpo").jobs] == [
+        *("examples", "reference", "dpo-sigmoid", "dpo-ipo")
+    ]
+    recipe = load("jobs.dpo.config.dtype=float32,bfloat16", name="dpo")
+    assert job_of(recipe, "reference-bfloat16").config["dtype"] == "bfloat16"
+
+
+def test_rollouts_serve_the_policy_of_their_member():
+    recipe = load("jobs.policy.config.seed=1,2", name="rlhf")
+    assert job_of(recipe, "rollouts-seed2").config["trainer"] == "policy-seed2"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("[1,2],[3]", "[[1, 2], [3]]"),
+        ("{a: 1, b: [2, 3]},{a: 2}", '[{"a": 1, "b": [2, 3]}, {"a": 2}]'),
+        ("\"a,b\",'c]', it's,null", '["a,b", "c]", "it\'s", null]'),
+        ("runs/a:train.checkpoint,*.jsonl,1e-5,.inf", '["runs/a:train.checkpoint", "*.jsonl", 1e-05, .inf]'),
+    ],
+)
+def test_commas_within_a_value_do_not_split_it(text, expected):
+    assert recipes.overrides_of_options([f"jobs.a.b={text}"]) == [f"sweep.jobs.a.b={expected}"]
+
+
+def test_merged_mappings_sweep_several_keys_together():
+    recipe = load("jobs.train.config+={seq_len: 64, batch_size: 8},{seq_len: 32, batch_size: 16}")
+    sizes = [(job.config["seq_len"], job.config["batch_size"]) for job in recipe.jobs[2:]]
+    assert sizes == [(64, 8), (32, 16)]
+
+
+def test_an_override_of_one_copy_leaves_the_others():
+    key = "config.schedule.peak_learning_rate"
+    recipe = load(overrides=[f"jobs.narrow-3.{key}=0.5"], name="mup-sweep")
+    before = identities(load(name="mup-sweep"))
+    assert {name for name, each in identities(recipe).items() if each != before[name]} == {
+        "narrow-3",
+        "sweep",
+    }
+    assert job_of(recipe, "narrow-3").config["schedule"]["peak_learning_rate"] == 0.5
+    assert recipe.sweep.jobs["narrow-3"].overrides == (f"{key}=0.5",)
+
+
+def test_a_job_that_reads_all_copies_follows_the_values():
+    recipe = load("jobs.narrow.config.schedule.peak_learning_rate=1,2", name="mup-sweep")
+    assert list(job_of(recipe, "sweep").config["lines"]["width 256"]) == ["wide-rate1", "wide-rate2"]
+    assert job_of(recipe, "sweep").inputs["wide-rate2"] == "wide-rate2.metrics"
+
+
+TEN = ",".join(map(str, range(1, 11)))
+
+
+@pytest.mark.parametrize(
+    ("sweeps", "overrides", "message"),
+    [
+        (["jobs.train.config.sed=1,2"], [], r"(?s)--sweep jobs.train.config.sed=1,2.*did you mean 'seed'"),
+        (["jobs.trian.config.seed=1,2"], [], r"(?s)--sweep jobs.trian.*did you mean 'train'"),
+        (["seed=1,2"], [], "jobs.JOB.config.seed"),
+        ([SEED], [], "not a sweep"),
+        ([f"{SEED}={TEN}", f"{RATE}={TEN}", f"{VOCABULARY}={TEN}"], [], "a sweep of 1,000 members"),
+        ([f"{SEED}=1,2,3"], ["sweep.max_members=2"], "sweep.max_members=3"),
+        ([f"{RATE}=1e-3,0.001"], [], "a value appears twice"),
+        ([f"{SEED}=1,2", f"{SEED}=3,4"], [], "swept twice"),
+        (["jobs.train.config+={},{seq_len: 256}"], [], "give the same jobs"),
+        ([f"{SEED}=[1,2]"], [], "two values or more"),
+        ([f"{SEED}=1,2,"], [], "a value is missing"),
+        ([f"{SEED}=[1,2"], [], "brackets do not match"),
+        ([f"{SEED}=1,many"], [], rf"(?s)--sweep {SEED}=1,many.*'many'"),
+        (["jobs.train.config.seq_len=8,-1"], [], r"seq_len=(8,)?-1"),
+        ([f"{SEED}=1,2"], [f"{SEED}=3"], "both set and swept"),
+        ([f"{SEED}=1,2"], ["jobs.train-seed3.config.num_steps=9"], "unknown job 'train-seed3'"),
+        ([f"{SEED}=1,2"], ["jobs.train-seed2.config.steps=9"], "--set jobs.train-seed2.config.steps=9"),
+        ([f"{SEED}=1,2"], ["sweep.metric=gradient_norm"], "sweep.mode=min"),
+        ([f"{SEED}=1,2"], ["sweep.metric=tokens:loss"], "unknown swept job 'tokens'"),
+        ([f"{SEED}=1,2"], ["sweep.metrc=loss"], "did you mean 'metric'"),
+        ([], ["sweep.metric=loss"], "no key is swept"),
+    ],
+)
+def test_a_bad_sweep_is_refused(sweeps, overrides, message):
+    with pytest.raises(ConfigError, match=message):
+        load(*sweeps, overrides=overrides)
+
+
+def test_an_unknown_key_of_the_section_is_reported_with_its_line(tmp_path):
+    path = tmp_path / "mine.yaml"
+    section = "sweep:\n  jobs.train.config.sed: [1, 2]\n"
+    path.write_text(section + Path(recipes.find_recipe("llama-10m")).read_text())
+    with pytest.raises(ConfigError, match="did you mean 'seed'") as caught:
+        load(name=str(path))
+    assert caught.value.where == f"{path} line 2: jobs.train.config.sed"
