@@ -109,6 +109,20 @@ def test_an_override_of_one_copy_leaves_the_others():
     assert recipe.sweep.jobs["narrow-3"].overrides == (f"{key}=0.5",)
 
 
+def test_a_copy_can_read_another_one():
+    recipe = load(overrides=["jobs.wide-3.inputs.checkpoint=wide-2.checkpoint"], name="mup-sweep")
+    assert recipe.parents(job_of(recipe, "wide-3")) == ("wide-2",)
+    with pytest.raises(ConfigError, match="unknown port 'weights'"):
+        load(overrides=["jobs.wide-3.inputs.checkpoint=wide-2.weights"], name="mup-sweep")
+
+
+def test_a_job_that_differs_only_in_its_resources_is_shared_with_the_larger_request():
+    follows = "jobs.tokens.resources.time_seconds=${jobs.train.config.num_steps}"
+    recipe = load("jobs.train.config.num_steps=500,900,700", overrides=[follows])
+    assert job_of(recipe, "tokens").resources.time_seconds == 900
+    assert job_of(load("jobs.train.resources.cpus=1,2"), "train-cpus2").resources.cpus == 2
+
+
 def test_a_job_that_reads_all_copies_follows_the_values():
     recipe = load("jobs.narrow.config.schedule.peak_learning_rate=1,2", name="mup-sweep")
     assert list(job_of(recipe, "sweep").config["lines"]["width 256"]) == ["wide-rate1", "wide-rate2"]

@@ -68,10 +68,8 @@ def with_added_jobs(recipe: Recipe, draft: RecipeDraft) -> Recipe:
     """Return a finished recipe with the jobs of a draft, which may read its jobs and inputs.
 
     Raises:
-        ConfigError: an added job is wrong.
+        ConfigError: an added job is wrong, or any job reads what does not exist.
     """
-    if not draft.jobs:
-        return recipe
     checked = {}
     for job in recipe.jobs:
         function, cls = config.load_entry(job.entry)

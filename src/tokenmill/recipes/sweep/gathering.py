@@ -37,6 +37,8 @@ def add_gathering_jobs(recipe: Recipe, draft: RecipeDraft) -> Recipe:
     Raises:
         ConfigError: such a job is not swept, or an added job is wrong.
     """
+    if not draft.jobs:
+        return recipe
     copies: dict[str, list[str]] = {}
     for name, job in recipe.sweep.jobs.items() if recipe.sweep else ():
         copies.setdefault(job.origin, []).append(name)

@@ -10,6 +10,7 @@ from dataclasses import replace
 from tokenmill import config
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Recipe
+from tokenmill.recipes.building import build_job, with_added_jobs
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.sweep.gathering import add_gathering_jobs, find_gathering_jobs
 from tokenmill.recipes.sweep.merging import Member, MergedMembers
@@ -45,11 +46,15 @@ def load_sweep(
     members = list(itertools.product(*(range(len(axis.choices)) for axis in section.axes)))
     merged = MergedMembers(section, {member: loader.load(member) for member in members})
     by_copy: dict[str, list[str]] = {}
+    rewirings = []
     for text in of_copies:
         name = config.parse_override(text)[0][1]
         if name not in merged.copies:
             raise config.unknown("job", name, {*merged.copies, *written.jobs}, f"--set {text}")
-        by_copy.setdefault(name, []).append(text.lstrip().removeprefix(f"jobs.{name}"))
+        if _reads_copy(text, merged.copies.keys() - written.jobs.keys()):
+            rewirings.append(text)
+        else:
+            by_copy.setdefault(name, []).append(text.lstrip().removeprefix(f"jobs.{name}"))
     # Only the copy is taken from such a recipe: another job that refers to its values may be shared.
     overridden = {
         name: (loader.load_copy(name, *merged.copies[name], tails), [tail.lstrip(".") for tail in tails])
@@ -57,7 +62,7 @@ def load_sweep(
     }
     recipe = merged.build_recipe(overridden)
     _check_metric(section, recipe)
-    return add_gathering_jobs(recipe, loader.read(members[0])[1])
+    return add_gathering_jobs(_rewire(recipe, rewirings, values.place), loader.read(members[0])[1])
 
 
 class _MemberLoader:
@@ -135,6 +140,31 @@ def _may_name_copy(text: str, section: SweepSection, written: RecipeDraft) -> bo
         return True
     labels = [choice.label for axis in section.axes for choice in axis.choices]
     return any(f"-{label}-" in f"{path[1]}-" for label in labels)
+
+
+def _reads_copy(text: str, copies: Collection[str]) -> bool:
+    """Return whether an override makes a job read or wait for a copy, whose name no member knows."""
+    path, value = config.parse_override(text)
+    named = value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else [value]
+    return path[2:3] in (("inputs",), ("after",)) and any(
+        str(each).partition(".")[0] in copies for each in named
+    )
+
+
+def _rewire(recipe: Recipe, overrides: Sequence[str], place: config.Place) -> Recipe:
+    """Return the merged recipe with overrides of the ``inputs`` and the ``after`` of its jobs."""
+    if not overrides:
+        return recipe
+    edges = {job.name: {"inputs": dict(job.inputs), "after": list(job.after)} for job in recipe.jobs}
+    changed = config.override(config.Values({"jobs": edges}, place), overrides)
+    jobs = []
+    for job in recipe.jobs:
+        own = {"entry": job.entry, **changed.mapping["jobs"][job.name]}
+        built = build_job(job.name, own, changed.place.at("jobs", job.name))
+        jobs.append(replace(job, inputs=built.inputs, after=built.after))
+    return with_added_jobs(
+        replace(recipe, jobs=tuple(jobs)), RecipeDraft(jobs={}, inputs={}, place=changed.place)
+    )
 
 
 def _check_metric(section: SweepSection, recipe: Recipe) -> None:

@@ -1,9 +1,10 @@
 """The recipes of a sweep's members as one recipe, in which nothing is computed twice.
 
-A job or an input depends on a swept key if it differs between two members that differ only in that key, or if
-it reads something that does. It gets one copy for each combination of the keys that it depends on.
+A job or an input depends on a swept key if its results differ between two members that differ only in that
+key, or if it reads something that does. It gets one copy for each combination of the keys that it depends on.
 """
 
+import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -41,7 +42,7 @@ class MergedMembers:
         self._find_differences()
         self._inherit_differences()
         self.copies: dict[str, tuple[str, Member]] = {}
-        """Name of each job -> its name in the recipe, and the first member that has it."""
+        """Name of each job -> its name in the recipe, and the member that asks for the most for it."""
         order = {job.name: None for recipe in recipes.values() for job in recipe.in_order()}
         for origin in order:
             for member, parts in self._parts.items():
@@ -90,15 +91,23 @@ class MergedMembers:
 
     def _find_differences(self) -> None:
         """Record the axes in which each job and input differs by itself."""
-        for axis in range(len(self._section.axes)):
-            for member, parts in self._parts.items():
-                for index in range(member[axis]):
-                    other = self._parts[(*member[:axis], index, *member[axis + 1 :])]
-                    different = [name for name in {*parts, *other} if parts.get(name) != other.get(name)]
-                    if not different:
-                        raise self._same_jobs_error(axis, index, member[axis])
-                    for name in different:
-                        self._axes_of[name].add(axis)
+        for axis, member in itertools.product(range(len(self._section.axes)), self._parts):
+            parts = self._parts[member]
+            for index in range(member[axis]):
+                other = self._parts[(*member[:axis], index, *member[axis + 1 :])]
+                different = [name for name in {*parts, *other} if parts.get(name) != other.get(name)]
+                if not different:
+                    raise self._same_jobs_error(axis, index, member[axis])
+                # A budget gives other time limits to jobs whose results are the same. Those stay shared,
+                # unless the placement is what is swept.
+                named = self._section.axes[axis].path[:2]
+                kept = [
+                    name
+                    for name in different
+                    if named == ("jobs", name) or _unplaced(parts.get(name)) != _unplaced(other.get(name))
+                ]
+                for name in kept or different:
+                    self._axes_of[name].add(axis)
 
     def _inherit_differences(self) -> None:
         """Give each job the axes of all that it reads or waits for."""
@@ -122,6 +131,8 @@ class MergedMembers:
                 got=name,
                 fix="rename the job, or label the values in the section sweep: KEY: {LABEL: VALUE, …}",
             )
+        if _request(self._parts[member][origin]) > _request(self._parts[first][origin]):
+            self.copies[name] = (origin, member)
 
     def _values_of(self, origin: str, member: Member) -> dict[str, str]:
         axes = self._section.axes
@@ -169,6 +180,20 @@ class MergedMembers:
 def _parts_of(recipe: Recipe) -> dict[str, object]:
     """Return the jobs and the paths of the inputs by their names, which are never the same."""
     return {**recipe.inputs, **{job.name: job for job in recipe.jobs}}
+
+
+def _unplaced(part: object) -> object:
+    """Return a job without its resources, except a gang's ranks, which change its results."""
+    if not isinstance(part, Job):
+        return part
+    tasks = part.resources.tasks if part.layout == "gang" else 0
+    return part.entry, part.config, part.inputs, part.after, part.layout, part.sharding, tasks
+
+
+def _request(part: object) -> tuple[int, ...]:
+    if not isinstance(part, Job):
+        return ()
+    return part.resources.gpus, part.resources.memory_bytes, part.resources.time_seconds
 
 
 def _job_field(job: Job) -> str:
