@@ -146,6 +146,7 @@ def test_commands_are_understood(line: str) -> None:
     words = COMMANDS[line]
     given = parsed(words)
     recipe, overrides = given.get("recipe"), given.get("overrides") or ()
+    overrides = [*overrides, *recipes.overrides_of_options(given.get("sweep") or ())]
     if recipe and recipe != "RECIPE":
         assert recipes.load_recipe(recipe, overrides, need_inputs=False).jobs
     if scenario := given.get("simulate"):

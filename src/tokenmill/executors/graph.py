@@ -4,6 +4,7 @@ import hashlib
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from typing import Any
 
 import tokenmill
 from tokenmill import moved, storage
@@ -227,7 +228,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         del recorded["budget"]
     # These are stored beside the recipe, where queued tasks and controllers of earlier releases ignore them.
     hardware = recorded.pop("hardware") or before.get("hardware")
-    sweep = recorded.pop("sweep") or before.get("sweep")
+    sweep: Any = recorded.pop("sweep") or before.get("sweep")
     value = {
         "format": _FORMAT,
         "name": recipe.name,
