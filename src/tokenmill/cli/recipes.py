@@ -14,6 +14,7 @@ All that it shows comes from the recipe's file, and no entry is imported. Commen
       tokens: null  # a description, here or in the lines above
 """
 
+import contextlib
 import itertools
 import os
 import re
@@ -27,11 +28,11 @@ import typer
 
 from tokenmill import config, storage
 from tokenmill.cli.command import Output, command
-from tokenmill.errors import ConfigError, FormatError, InputError, StorageError
+from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError, StorageError
 from tokenmill.executors.job import Recipe
 from tokenmill.html.units import printable
 from tokenmill.operations.tables import print_heading, terminal_width
-from tokenmill.recipes import find_recipe, list_recipes, load_outline
+from tokenmill.recipes import find_recipe, list_recipes, load_outline, recipe_of_values
 
 __all__ = ["STAGES", "recipes"]
 
@@ -133,7 +134,8 @@ def _describe(name: str) -> dict[str, Any]:
     text = storage.read_text(url)
     header = _read_header(text)
     inputs = list(_inputs(recipe, values, text.splitlines()))
-    jobs = [{"name": job.name, "entry": job.entry, "after": recipe.parents(job)} for job in recipe.in_order()]
+    graph = _with_members(recipe, values)
+    jobs = [{"name": job.name, "entry": job.entry, "after": graph.parents(job)} for job in graph.in_order()]
     names = (recipe.name, Path(url).stem)
     header = replace(header, paragraphs=tuple(_naming(line, names, name) for line in header.paragraphs))
     about = asdict(header)
@@ -143,6 +145,14 @@ def _describe(name: str) -> dict[str, Any]:
         "notes": (),
     }
     return {"name": recipe.name, "file": storage.absolute(url), **about, "inputs": inputs, "jobs": jobs}
+
+
+def _with_members(outline: Recipe, values: config.Values) -> Recipe:
+    """Return the jobs of all members of a recipe's sweep; its outline if it has none, or needs overrides."""
+    if values.mapping.get("sweep"):
+        with contextlib.suppress(ConfigError, MissingExtraError):  # ``run`` and ``plan`` report these
+            return recipe_of_values(values, need_inputs=False)
+    return outline
 
 
 def _naming(line: str, names: Sequence[str], new: str) -> str:
