@@ -4,6 +4,7 @@ import hashlib
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from typing import Any
 
 import tokenmill
 from tokenmill import moved, storage
@@ -227,8 +228,9 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         del recorded["budget"]
     for job in [job for job in recorded["jobs"] if not job["allow_code"]]:  # and this one
         del job["allow_code"]
-    # It is stored beside the recipe, where queued tasks and controllers of earlier releases ignore it.
+    # These are stored beside the recipe, where queued tasks and controllers of earlier releases ignore them.
     hardware = recorded.pop("hardware") or before.get("hardware")
+    sweep: Any = recorded.pop("sweep") or before.get("sweep")
     value = {
         "format": _FORMAT,
         "name": recipe.name,
@@ -237,5 +239,6 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         "recipe": recorded,
         "jobs": rows,
         **({"hardware": hardware} if hardware else {}),
+        **({"sweep": sweep} if sweep and sweep["jobs"].keys() <= nodes.keys() else {}),
     }
     storage.write_atomic(url, storage.dump_json(value, indent=1))
