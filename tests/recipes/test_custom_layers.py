@@ -1,4 +1,4 @@
-"""Custom layers in recipes and commands: what is allowed, what is refused before the queue, and a whole run."""
+"""Custom layers in recipes and commands: what is allowed, what is refused before the queue, and a run."""
 
 import json
 import os

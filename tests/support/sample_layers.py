@@ -93,7 +93,7 @@ class Tanh(Norm):
 class RoutedModule(nn.Linear):
     """Its shapes depend on values, so it cannot run on the meta device."""
 
-    def forward(self, input: Tensor) -> Tensor:  # noqa: A002
+    def forward(self, input: Tensor) -> Tensor:
         rows = input.flatten(0, 1)
         chosen = (rows[:, 0] > -100).nonzero()[:, 0]
         return rows.index_add(0, chosen, super().forward(rows[chosen])).view_as(input)

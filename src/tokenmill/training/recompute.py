@@ -71,8 +71,8 @@ def _run_checkpointed(
     return result
 
 
-class _CompleteError(Exception):
-    """Ends a recomputation once it has every saved tensor."""
+class _CompleteError(BaseException):
+    """Ends a recomputation once it has every saved tensor; no handler in a custom layer may catch it."""
 
 
 class _FullRecompute:

@@ -34,7 +34,7 @@ from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.parallel_config import ParallelConfig, check
 
-BASE = replace(MODELS["llama tied"], num_layers=3)
+BASE = replace(MODELS["llama tied"], num_layers=4)
 PER_TOKEN: dict[str, Any] = {
     "feed_forward": {"kind": "sample_layers.SquaredRelu"},
     "norm": {"kind": "sample_layers.Tanh"},
@@ -93,6 +93,8 @@ def test_ranks_compute_what_one_process_computes(model: str, layout: str) -> Non
         ("convolution", "float32", "selective"),
         ("convolution", "float32", "full"),
         ("nothing stated", "float32", "none"),
+        ("nothing stated", "float32", "full"),
+        ("nothing stated", "float32", "selective"),
         ("routed", "float32", "none"),
     ],
 )
@@ -118,14 +120,21 @@ def test_all_ranks_hold_what_is_planned(model: str, layout: str) -> None:
             assert estimated == pytest.approx(measured, rel=0.1)
 
 
+@pytest.mark.slow
+def test_a_compiled_model_gives_the_same_outputs() -> None:
+    model = Transformer(CUSTOM["convolution"])
+    ids = torch.arange(16).view(2, 8)
+    assert torch.equal(torch.compile(model, backend="eager")(ids), model(ids))
+
+
 def test_sizes_and_flops_by_hand() -> None:
     config, width = CUSTOM["convolution"], BASE.hidden_size
     assert config.mixer_of(0).count_active(config, 0) == 4 * width**2 + 3 * width
     assert config.mixer_of(0).other_flops(config, 0, 100) == 0
-    assert state_bytes(config, 100) == 4 * 2 * 2 * width
+    assert state_bytes(config, 100) == 4 * 3 * 2 * width
     config = CUSTOM["nothing stated"]
     assert config.mixer_of(0).other_flops(config, 0, 100) == 6 * 100 * width
-    assert state_bytes(config, 100) == 4 * 3 * 100 * width
+    assert state_bytes(config, 100) == 4 * 4 * 100 * width
     for config in CUSTOM.values():
         assert config.num_parameters == sum(each.numel() for each in Transformer(config).parameters())
 

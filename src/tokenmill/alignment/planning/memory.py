@@ -404,8 +404,9 @@ class _Stage:
         step = step_bytes(
             self._sizes, self._short, num_tokens=tokens, num_rows=rows, seq_len=setup.text_tokens
         )
+        states = rows * state_bytes(self._sizes, setup.text_tokens)
         return {
             "whole weights": self._whole_bytes if self._sharding == "parameters" else copied,
-            "KV cache": setup.cache_tokens * num_layers * self._key_bytes() + rows * state_bytes(self._sizes),
+            "KV cache": setup.cache_tokens * num_layers * self._key_bytes() + states,
             "one block": step,
         }
