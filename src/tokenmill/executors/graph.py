@@ -222,11 +222,9 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         }
         for node in nodes.values()
     ]
-    recorded = asdict(replace(recipe, jobs=tuple(nodes[job.name].job for job in recipe.jobs)))
+    recorded = asdict(recipe) | {"jobs": [nodes[job.name].job.recorded() for job in recipe.jobs]}
     if recipe.budget is None:  # earlier releases refuse the key
         del recorded["budget"]
-    for job in [job for job in recorded["jobs"] if not job["allow_code"]]:  # and this one
-        del job["allow_code"]
     # It is stored beside the recipe, where queued tasks and controllers of earlier releases ignore it.
     hardware = recorded.pop("hardware") or before.get("hardware")
     value = {

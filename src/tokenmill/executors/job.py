@@ -19,7 +19,7 @@ import resource
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
 from tokenmill import storage
@@ -281,6 +281,10 @@ class Job:
                     where=f"job {self.name}, resources",
                     fix=f"--set jobs.{self.name}.layout=gang",
                 )
+
+    def recorded(self) -> dict[str, Any]:
+        """Return its values for a run folder, without an empty ``allow_code``: earlier releases refuse it."""
+        return {key: value for key, value in asdict(self).items() if value or key != "allow_code"}
 
 
 @dataclass(frozen=True, kw_only=True)

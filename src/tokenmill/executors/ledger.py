@@ -98,17 +98,15 @@ class JobFolder:
         Raises:
             IdentityError: the folder holds another job.
         """
-        record: dict[str, Any] = {
+        record = {
             "format": FORMAT,
             "tokenmill": tokenmill.__version__,
             "identity": identity,
-            "job": json.loads(storage.dump_json(asdict(job))),
+            "job": json.loads(storage.dump_json(job.recorded())),
             "sources": {
                 name: json.loads(storage.dump_json(asdict(source))) for name, source in sources.items()
             },
         }
-        if not job.allow_code:  # queued tasks of earlier releases refuse the key
-            del record["job"]["allow_code"]
         if storage.exists(self.at("job.yaml")):
             old = self.record["identity"]
             if old != identity:

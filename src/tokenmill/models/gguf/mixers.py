@@ -1,16 +1,16 @@
 """Metadata of the mixers that take the place of attention in GGUF files: Mamba-2 and Gated DeltaNet."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any, TypeAlias
 
 from tokenmill.models.gguf.table import ARCHITECTURES
 from tokenmill.models.layers.delta_net import DeltaNetConfig
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.transformer_config import TransformerConfig
 
-if TYPE_CHECKING:
-    from tokenmill.models.gguf.config import Metadata
-
 __all__: list[str] = []
+
+_Metadata: TypeAlias = Any
+"""A ``gguf.config.Metadata``, whose module imports this one."""
 
 
 def mixer_fields(architecture: str) -> list[str]:
@@ -20,7 +20,7 @@ def mixer_fields(architecture: str) -> list[str]:
     return ["delta_net"] if ARCHITECTURES[architecture].has_delta_net else []
 
 
-def read_mixer(metadata: "Metadata", num_blocks: int) -> dict[str, Any]:
+def read_mixer(metadata: _Metadata, num_blocks: int) -> dict[str, Any]:
     """Return the fields of a config that describe a file's mixer; none if all its blocks attend."""
     fields = mixer_fields(metadata.architecture)
     if "delta_net" in fields:
@@ -33,7 +33,7 @@ def write_mixer(config: TransformerConfig) -> dict[str, Any]:
     return _delta_net_metadata(config) if config.mamba is None else _mamba_metadata(config.mamba)
 
 
-def _mamba(metadata: "Metadata") -> dict[str, Any]:
+def _mamba(metadata: _Metadata) -> dict[str, Any]:
     """Sizes of Mamba-2, whose blocks have neither attention nor an MLP."""
     inner, heads = int(metadata.number("ssm.inner_size")), int(metadata.number("ssm.time_step_rank"))
     mamba = MambaConfig(
@@ -47,7 +47,7 @@ def _mamba(metadata: "Metadata") -> dict[str, Any]:
     return {"mamba": mamba, "num_heads": heads, "num_kv_heads": heads, "head_dim": 64}
 
 
-def _delta_net(metadata: "Metadata", num_blocks: int) -> dict[str, Any]:
+def _delta_net(metadata: _Metadata, num_blocks: int) -> dict[str, Any]:
     """Sizes of Gated DeltaNet and the blocks that attend; blocks for multi-token prediction come last."""
     width = int(metadata.number("ssm.state_size"))
     net = DeltaNetConfig(

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
 from tokenmill.models.layer_configs import LatentConfig
-from tokenmill.models.layers.protocol import BuiltInMixer, load_with_torch
+from tokenmill.models.layers.protocol import BuiltInMixer, ModelConfig, PassContext, load_with_torch
 from tokenmill.models.layers.sizes import (
     LocalMicrobatch,
     ParameterShard,
@@ -19,8 +19,6 @@ from tokenmill.parallel.parts import RankOf, equal_part, key_part
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from tokenmill.models.attention import ForwardContext
-    from tokenmill.models.transformer_config import TransformerConfig
     from tokenmill.parallel.layout import Layout
 
 __all__ = ["AttentionMixer", "LatentMixer"]
@@ -36,17 +34,17 @@ class AttentionMixer(BuiltInMixer):
     module_name: ClassVar[str] = "attention"
     is_quantisable: ClassVar[bool] = True
 
-    def build(self, config: "TransformerConfig", layer: int, layout: "Layout") -> "nn.Module":
+    def build(self, config: ModelConfig, layer: int, layout: "Layout") -> "nn.Module":
         """Make this rank's module."""
         module: nn.Module = load_with_torch("attention").Attention(config, layer, layout)
         return module
 
-    def mix(self, module: "nn.Module", x_bsh: "Tensor", call: "ForwardContext", layer: int) -> "Tensor":
+    def mix(self, module: "nn.Module", x_bsh: "Tensor", call: PassContext, layer: int) -> "Tensor":
         """Give the module the whole context, which has its cache and its attention function."""
         mixed: Tensor = module(x_bsh, call)
         return mixed
 
-    def parameter_shards(self, config: "TransformerConfig", layer: int, tp: int) -> Iterator[ParameterShard]:
+    def parameter_shards(self, config: ModelConfig, layer: int, tp: int) -> Iterator[ParameterShard]:
         """Yield the parameters of the first of ``tp`` ranks."""
         ranks = RankOf(tp)
         width = config.hidden_size
@@ -64,23 +62,27 @@ class AttentionMixer(BuiltInMixer):
             heads = equal_part(config.num_heads, ranks, what="num_heads").length
             yield ParameterShard(name="sinks", shape=(heads,))
 
-    def count_parameters(self, config: "TransformerConfig", layer: int) -> int:
+    def count_parameters(self, config: ModelConfig, layer: int) -> int:
         """Count matrices, biases, norms and sinks."""
         has_keys = not config.shares_kv(layer)
         biases = config.qkv_bias * _qkv_size(config, layer) + config.output_bias * config.hidden_size
         heads = config.num_heads + has_keys * config.num_kv_heads
         norms = {"none": 0, "head": 1 + has_keys, "all": heads}[config.qk_norm] * config.head_dim
-        return self.count_active(config, layer) + biases + norms + config.attention_sinks * config.num_heads
+        return int(
+            self.count_active(config, layer) + biases + norms + config.attention_sinks * config.num_heads
+        )
 
-    def count_active(self, config: "TransformerConfig", layer: int) -> int:
+    def count_active(self, config: ModelConfig, layer: int) -> int:
         """Count the weights of the projections."""
-        return config.hidden_size * (_qkv_size(config, layer) + config.num_heads * config.head_dim)
+        return int(config.hidden_size * (_qkv_size(config, layer) + config.num_heads * config.head_dim))
 
-    def other_flops(self, config: "TransformerConfig", layer: int, seq_len: int) -> float:
+    def other_flops(self, config: ModelConfig, layer: int, seq_len: int) -> float:
         """Count the FLOPs of all scores within the window, masked ones included."""
-        return 12.0 * config.num_heads * min(seq_len, config.window(layer) or seq_len) * config.head_dim
+        return float(
+            12.0 * config.num_heads * min(seq_len, config.window(layer) or seq_len) * config.head_dim
+        )
 
-    def saved_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> SavedBytes:
+    def saved_bytes(self, config: ModelConfig, load: LocalMicrobatch) -> SavedBytes:
         """Count what attention saves: its input, queries, keys, values, output and log-sum-exp."""
         tp = load.mesh.tp
         short = load.short
@@ -115,21 +117,21 @@ class AttentionMixer(BuiltInMixer):
             return kept
         return kept + norm_bytes(config.head_dim, load.tokens * (heads + key_heads), load)
 
-    def activation_width(self, config: "TransformerConfig") -> int:
+    def activation_width(self, config: ModelConfig) -> int:
         """Return the width of all query heads."""
-        return config.num_heads * config.head_dim
+        return int(config.num_heads * config.head_dim)
 
-    def inference_width(self, config: "TransformerConfig", value_bytes: int) -> int:
+    def inference_width(self, config: ModelConfig, value_bytes: int) -> int:
         """Count the values per token of queries, keys, values and outputs, in the widest block."""
-        return (6 + 3 * config.attention_gate) * config.num_heads * max(config.head_dim, config.full_head_dim)
+        return int(
+            (6 + 3 * config.attention_gate) * config.num_heads * max(config.head_dim, config.full_head_dim)
+        )
 
-    def gathered_heads(self, config: "TransformerConfig", value_bytes: int) -> int:
+    def gathered_heads(self, config: ModelConfig, value_bytes: int) -> int:
         """Count the heads of keys that a prefill gathers; torch's kernel for float32 repeats them."""
-        return config.num_kv_heads + (config.num_heads if value_bytes > 2 else 0)
+        return int(config.num_kv_heads + (config.num_heads if value_bytes > 2 else 0))
 
-    def forward_work(
-        self, config: "TransformerConfig", layer: int, load: LocalMicrobatch
-    ) -> tuple[float, float]:
+    def forward_work(self, config: ModelConfig, layer: int, load: LocalMicrobatch) -> tuple[float, float]:
         """Return the FLOPs of the causal half of the scores, and the values that RoPE moves."""
         mesh = load.mesh
         keys = min(load.seq_len, config.window(layer) or load.seq_len)
@@ -139,11 +141,11 @@ class AttentionMixer(BuiltInMixer):
         flops = 2.0 * load.tokens * keys * config.num_heads * config.head_dim / mesh.tp * uneven
         return flops, 2.0 * load.tokens * (config.num_heads + config.num_kv_heads) * config.head_dim / mesh.tp
 
-    def context_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> float:
+    def context_bytes(self, config: ModelConfig, load: LocalMicrobatch) -> float:
         """Count the keys and values that go round the ring twice, and their gradients."""
         mesh = load.mesh
         keys = 2 * load.tokens * max(1, config.num_kv_heads // mesh.tp) * config.head_dim
-        return (mesh.cp - 1) * keys * 2.0 * load.short + mesh.cp * keys * load.exact
+        return float((mesh.cp - 1) * keys * 2.0 * load.short + mesh.cp * keys * load.exact)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -152,12 +154,12 @@ class LatentMixer(AttentionMixer):
 
     latent: LatentConfig
 
-    def build(self, config: "TransformerConfig", layer: int, layout: "Layout") -> "nn.Module":
+    def build(self, config: ModelConfig, layer: int, layout: "Layout") -> "nn.Module":
         """Make this rank's module."""
         module: nn.Module = load_with_torch("latent_attention").LatentAttention(config, layer, layout)
         return module
 
-    def parameter_shards(self, config: "TransformerConfig", layer: int, tp: int) -> Iterator[ParameterShard]:
+    def parameter_shards(self, config: ModelConfig, layer: int, tp: int) -> Iterator[ParameterShard]:
         """Yield the parameters of the first of ``tp`` ranks."""
         latent = self.latent
         width = config.hidden_size
@@ -175,11 +177,11 @@ class LatentMixer(AttentionMixer):
         yield from linear_shards("key_value", heads * pair, latent.rank)
         yield from linear_shards("output", width, heads * latent.value_dim)
 
-    def count_parameters(self, config: "TransformerConfig", layer: int) -> int:
+    def count_parameters(self, config: ModelConfig, layer: int) -> int:
         """Count the matrices, and the norms of the latent vectors."""
         return self.count_active(config, layer) + self.latent.rank + self.latent.query_rank
 
-    def count_active(self, config: "TransformerConfig", layer: int) -> int:
+    def count_active(self, config: ModelConfig, layer: int) -> int:
         """Count the weights of the projections."""
         return self.latent.num_matrix_parameters(
             config.hidden_size,
@@ -188,14 +190,14 @@ class LatentMixer(AttentionMixer):
             turning=config.rope_dim,
         )
 
-    def gathered_heads(self, config: "TransformerConfig", value_bytes: int) -> int:
+    def gathered_heads(self, config: ModelConfig, value_bytes: int) -> int:
         """Count the heads of keys that a prefill gathers, with a copy in every dtype."""
-        return config.num_kv_heads + config.num_heads
+        return int(config.num_kv_heads + config.num_heads)
 
 
-def _qkv_size(config: "TransformerConfig", layer: int) -> int:
+def _qkv_size(config: ModelConfig, layer: int) -> int:
     queries = (1 + config.attention_gate) * config.num_heads
-    return (queries + len(config.kv_matrices(layer)) * config.num_kv_heads) * config.head_dim
+    return int((queries + len(config.kv_matrices(layer)) * config.num_kv_heads) * config.head_dim)
 
 
 def _expanded_tables(load: LocalMicrobatch, query: int, key: int) -> int:

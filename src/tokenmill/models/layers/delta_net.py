@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from tokenmill.errors import ConfigError
 from tokenmill.kernels import DELTA_CHUNK
-from tokenmill.models.layers.protocol import BuiltInMixer, load_with_torch
+from tokenmill.models.layers.protocol import BuiltInMixer, ModelConfig, load_with_torch
 from tokenmill.models.layers.sizes import (
     LocalMicrobatch,
     ParameterShard,
@@ -22,7 +22,6 @@ from tokenmill.values import check_range
 if TYPE_CHECKING:
     from torch import nn
 
-    from tokenmill.models.transformer_config import TransformerConfig
     from tokenmill.parallel.layout import Layout
 
 __all__ = ["DeltaNetConfig", "delta_net_parts"]
@@ -101,27 +100,27 @@ class DeltaNetConfig(BuiltInMixer):
         """The convolutions read only the chunk before their own."""
         return self.conv_size
 
-    def count_parameters(self, config: "TransformerConfig", layer: int) -> int:
+    def count_parameters(self, config: ModelConfig, layer: int) -> int:
         """Count the parameters of the whole layer."""
         return self.num_parameters(config.hidden_size)
 
-    def count_active(self, config: "TransformerConfig", layer: int) -> int:
+    def count_active(self, config: ModelConfig, layer: int) -> int:
         """Count the weights of the projections."""
         return self.num_matrix_parameters(config.hidden_size)
 
-    def other_flops(self, config: "TransformerConfig", layer: int, seq_len: int) -> float:
+    def other_flops(self, config: ModelConfig, layer: int, seq_len: int) -> float:
         """Count the FLOPs of the recurrence."""
         return self.scan_flops()
 
-    def activation_width(self, config: "TransformerConfig") -> int:
+    def activation_width(self, config: ModelConfig) -> int:
         """Return the width of all heads."""
         return self.inner_size
 
-    def state_values(self, config: "TransformerConfig", seq_len: int) -> int:
+    def state_values(self, config: ModelConfig, seq_len: int) -> int:
         """Count the values of a sequence's state, which does not grow."""
         return self.num_state_values
 
-    def build(self, config: "TransformerConfig", layer: int, layout: "Layout") -> "nn.Module":
+    def build(self, config: ModelConfig, layer: int, layout: "Layout") -> "nn.Module":
         """Make this rank's module."""
         make = load_with_torch("delta_net").GatedDeltaNet
         module: nn.Module = make(config.hidden_size, self, config.norm_eps, layout)
@@ -132,7 +131,7 @@ class DeltaNetConfig(BuiltInMixer):
         """Ranks may share a key head."""
         return {"delta_net": self.num_key_heads}
 
-    def parameter_shards(self, config: "TransformerConfig", layer: int, tp: int) -> Iterator[ParameterShard]:
+    def parameter_shards(self, config: ModelConfig, layer: int, tp: int) -> Iterator[ParameterShard]:
         """Yield the parameters of the first of ``tp`` ranks."""
         width = config.hidden_size
         keys, values, heads = (part.length for part in delta_net_parts(self, RankOf(tp)))
@@ -152,7 +151,7 @@ class DeltaNetConfig(BuiltInMixer):
         yield ParameterShard(name="norm.weight", shape=(self.value_dim,))
         yield from linear_shards("output", width, values)
 
-    def saved_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> SavedBytes:
+    def saved_bytes(self, config: ModelConfig, load: LocalMicrobatch) -> SavedBytes:
         """Count what Gated DeltaNet saves: its input, convolutions, the rule's inputs, norm and gate."""
         tokens = load.tokens
         short = load.short
@@ -171,22 +170,20 @@ class DeltaNetConfig(BuiltInMixer):
         gated = norm_bytes(self.value_dim, tokens * heads, load) + gated_bytes(inner, tokens, load)
         return SavedBytes(whole=whole, products=products) + gated
 
-    def forward_work(
-        self, config: "TransformerConfig", layer: int, load: LocalMicrobatch
-    ) -> tuple[float, float]:
+    def forward_work(self, config: ModelConfig, layer: int, load: LocalMicrobatch) -> tuple[float, float]:
         """The rule is unfused, in float32, and runs again in the backward pass; not measured on a GPU."""
         return 0.0, load.tokens * 6.0 * rule_values(self, load.mesh) * load.exact / load.short
 
-    def gradient_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> int:
+    def gradient_bytes(self, config: ModelConfig, load: LocalMicrobatch) -> int:
         """Count what the backward pass of the rule computes again."""
         return load.tokens * rule_values(self, load.mesh) * load.exact
 
-    def context_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> float:
+    def context_bytes(self, config: ModelConfig, load: LocalMicrobatch) -> float:
         """Count the bytes of the chunks' affine maps, which all ranks gather."""
         maps = load.batch * self.num_heads / load.mesh.tp * self.key_dim * (self.key_dim + self.value_dim)
         return 2.0 * (load.mesh.cp - 1) * load.num_context_chunks * maps * load.exact
 
-    def inference_width(self, config: "TransformerConfig", value_bytes: int) -> int:
+    def inference_width(self, config: ModelConfig, value_bytes: int) -> int:
         """Count the values per token that the rule holds, which computes in float32."""
         return 3 * self.num_channels + 80 * self.num_heads * max(self.key_dim, self.value_dim) // value_bytes
 

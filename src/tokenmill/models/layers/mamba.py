@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from tokenmill.errors import ConfigError
 from tokenmill.kernels import SSD_CHUNK as CHUNK
-from tokenmill.models.layers.protocol import BuiltInMixer, load_with_torch
+from tokenmill.models.layers.protocol import BuiltInMixer, ModelConfig, load_with_torch
 from tokenmill.models.layers.sizes import (
     LocalMicrobatch,
     ParameterShard,
@@ -19,7 +19,6 @@ from tokenmill.values import check_range
 if TYPE_CHECKING:
     from torch import nn
 
-    from tokenmill.models.transformer_config import TransformerConfig
     from tokenmill.parallel.layout import Layout
 
 __all__ = ["MambaConfig"]
@@ -107,27 +106,27 @@ class MambaConfig(BuiltInMixer):
         """The convolutions read only the chunk before their own."""
         return self.conv_size
 
-    def count_parameters(self, config: "TransformerConfig", layer: int) -> int:
+    def count_parameters(self, config: ModelConfig, layer: int) -> int:
         """Count the parameters of the whole layer."""
         return self.num_parameters(config.hidden_size)
 
-    def count_active(self, config: "TransformerConfig", layer: int) -> int:
+    def count_active(self, config: ModelConfig, layer: int) -> int:
         """Count the weights of the projections."""
         return self.num_matrix_parameters(config.hidden_size)
 
-    def other_flops(self, config: "TransformerConfig", layer: int, seq_len: int) -> float:
+    def other_flops(self, config: ModelConfig, layer: int, seq_len: int) -> float:
         """Count the FLOPs of the recurrence."""
         return self.scan_flops()
 
-    def activation_width(self, config: "TransformerConfig") -> int:
+    def activation_width(self, config: ModelConfig) -> int:
         """Return the width of all heads."""
         return self.inner_size
 
-    def state_values(self, config: "TransformerConfig", seq_len: int) -> int:
+    def state_values(self, config: ModelConfig, seq_len: int) -> int:
         """Count the values of a sequence's state, which does not grow."""
         return self.num_state_values
 
-    def build(self, config: "TransformerConfig", layer: int, layout: "Layout") -> "nn.Module":
+    def build(self, config: ModelConfig, layer: int, layout: "Layout") -> "nn.Module":
         """Make this rank's module."""
         module: nn.Module = load_with_torch("mamba").Mamba(config.hidden_size, self, config.norm_eps, layout)
         return module
@@ -137,7 +136,7 @@ class MambaConfig(BuiltInMixer):
         """Ranks may share a group's b and c."""
         return {"mamba": self.num_groups}
 
-    def parameter_shards(self, config: "TransformerConfig", layer: int, tp: int) -> Iterator[ParameterShard]:
+    def parameter_shards(self, config: ModelConfig, layer: int, tp: int) -> Iterator[ParameterShard]:
         """Yield the parameters of the first of ``tp`` ranks."""
         width = config.hidden_size
         ranks = RankOf(tp)
@@ -154,7 +153,7 @@ class MambaConfig(BuiltInMixer):
             yield ParameterShard(name=f"{name}.bias", shape=(channels,))
         yield from linear_shards("output", width, inner)
 
-    def saved_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> SavedBytes:
+    def saved_bytes(self, config: ModelConfig, load: LocalMicrobatch) -> SavedBytes:
         """Count what Mamba-2 saves; if unfused, that includes the intermediate values of its scan."""
         tp = load.mesh.tp
         short = load.short
@@ -179,12 +178,10 @@ class MambaConfig(BuiltInMixer):
         results = (padded * (CHUNK * groups + 2 * inner) + chunks * state // exact) * exact
         return SavedBytes(whole=outer + inside + tokens * inner * exact, products=products + results)
 
-    def forward_work(
-        self, config: "TransformerConfig", layer: int, load: LocalMicrobatch
-    ) -> tuple[float, float]:
+    def forward_work(self, config: ModelConfig, layer: int, load: LocalMicrobatch) -> tuple[float, float]:
         """The scan moves a 64 x 64 float32 product per head, and 20 times its inner width."""
         return 0.0, load.tokens * (20.0 * self.inner_size + 4 * 64 * self.num_heads) / load.mesh.tp
 
-    def inference_width(self, config: "TransformerConfig", value_bytes: int) -> int:
+    def inference_width(self, config: ModelConfig, value_bytes: int) -> int:
         """Count the values per token that the scan holds."""
         return 20 * self.inner_size

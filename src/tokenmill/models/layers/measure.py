@@ -6,7 +6,7 @@ its costs are assumed to grow in proportion to the tokens.
 
 import functools
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -16,7 +16,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from tokenmill.errors import TokenmillError
 from tokenmill.models.layers.protocol import Layer
-from tokenmill.models.layers.sizes import ParameterShard
+from tokenmill.models.layers.sizes import ForwardCosts, ParameterShard
 from tokenmill.models.parameters import exact_names, fill_buffers, initialise, set_dtype
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group
@@ -27,19 +27,6 @@ __all__: list[str] = []
 _DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
 _MATMULS = ("mm", "bmm", "addmm", "baddbmm")
 _MAX_CPU_TOKENS = 64
-
-
-@dataclass(frozen=True, kw_only=True)
-class Measurement:
-    """Costs of one forward pass."""
-
-    flops: int
-    saved: int
-    """Bytes saved for the backward pass, without parameters."""
-    products: int
-    """Bytes of the outputs of matmuls, which selective recomputation keeps."""
-    largest: int
-    """Elements of the largest activation."""
 
 
 def build_on_meta(kind: Layer, config: TransformerConfig, layer: int = 0, tp: int = 1) -> nn.Module:
@@ -73,7 +60,7 @@ def list_shards(kind: Layer, config: TransformerConfig, tp: int) -> tuple[Parame
 @functools.lru_cache(maxsize=1024)
 def measure(
     kind: Layer, config: TransformerConfig, batch: int, seq_len: int, value_bytes: int
-) -> Measurement:
+) -> ForwardCosts:
     """Measure a forward pass of the whole layer over [batch, seq_len] tokens."""
     dtype = _DTYPES[value_bytes]
     shape = (batch, seq_len, config.hidden_size)
@@ -83,7 +70,9 @@ def measure(
     except TokenmillError:  # a real fault shows again on the CPU
         length = min(seq_len, _MAX_CPU_TOKENS)
         found = _run(build_as_trained(kind, config, dtype), random_inputs(config, 1, length, dtype))
-        return Measurement(**{name: value * batch * seq_len // length for name, value in vars(found).items()})
+        return ForwardCosts(
+            **{name: value * batch * seq_len // length for name, value in vars(found).items()}
+        )
 
 
 @functools.lru_cache(maxsize=64)
@@ -123,7 +112,7 @@ class _Outputs(TorchDispatchMode):
         return result
 
 
-def _run(module: nn.Module, inputs: Tensor) -> Measurement:
+def _run(module: nn.Module, inputs: Tensor) -> ForwardCosts:
     # Storages are compared as objects, since on the meta device they have no addresses.
     own = {value.untyped_storage() for value in (*module.parameters(), *module.buffers())}
     saved = set()
@@ -135,7 +124,7 @@ def _run(module: nn.Module, inputs: Tensor) -> Measurement:
     hooks = torch.autograd.graph.saved_tensors_hooks(keep, lambda value: value)
     with torch.enable_grad(), hooks, FlopCounterMode(display=False) as counter, _Outputs() as outputs:
         module(inputs.requires_grad_())
-    return Measurement(
+    return ForwardCosts(
         flops=counter.get_total_flops(),
         saved=sum(storage.nbytes() for storage in saved - own),
         products=outputs.products,

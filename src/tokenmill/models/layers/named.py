@@ -10,7 +10,7 @@ import inspect
 import json
 import sys
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 from tokenmill.allowed_code import is_allowed
 from tokenmill.custom import check_fields, import_custom, source_of
@@ -51,7 +51,7 @@ def find_layer(field: str, values: Mapping[str, Any]) -> Layer:
         ConfigError: its module is not allowed or missing, it is no such layer, or an option is wrong.
     """
     cls = _find_class(field, values["kind"], f"model.{field}")
-    return _build_cached(cls, field, json.dumps(values))
+    return _build_cached(cast("Any", cls), field, json.dumps(values))
 
 
 def build_layer(field: str, values: Mapping[str, Any], place: Place) -> Layer:

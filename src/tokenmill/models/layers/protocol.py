@@ -10,22 +10,23 @@ Shape letters: B batch, S positions, H hidden_size.
 import importlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 from tokenmill.custom import name_of, source_of
 from tokenmill.errors import ConfigError
-from tokenmill.models.layers.sizes import LocalMicrobatch, ParameterShard, SavedBytes
+from tokenmill.models.layers.sizes import ForwardCosts, LocalMicrobatch, ParameterShard, SavedBytes
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from tokenmill.models.attention import ForwardContext
-    from tokenmill.models.layers.measure import Measurement
-    from tokenmill.models.transformer_config import TransformerConfig
     from tokenmill.parallel.layout import Layout
 
 __all__ = ["FeedForward", "Layer", "Mixer", "Norm"]
 
+ModelConfig: TypeAlias = Any
+"""A ``TransformerConfig``, whose module imports this one."""
+PassContext: TypeAlias = Any
+"""A ``ForwardContext``, whose module does so too."""
 _SHORT_LEN = 16
 """Positions at which costs per token are measured."""
 _ABILITIES = {
@@ -55,11 +56,11 @@ class Layer:
         """Its name in messages."""
         return name_of(self)
 
-    def build(self, config: "TransformerConfig", layer: int, layout: "Layout") -> "nn.Module":
+    def build(self, config: ModelConfig, layer: int, layout: "Layout") -> "nn.Module":
         """Make this rank's module for the block ``layer``; its parameters have the same shapes in all."""
         raise NotImplementedError("a layer needs a method build(self, config, layer, layout)")
 
-    def instantiate(self, config: "TransformerConfig", layer: int, layout: "Layout") -> "nn.Module":
+    def instantiate(self, config: ModelConfig, layer: int, layout: "Layout") -> "nn.Module":
         """Call ``build``, and add the checks and initial values that a custom module gets."""
         module: nn.Module = load_with_torch("layers.custom").instantiate(self, config, layer, layout)
         return module
@@ -82,27 +83,27 @@ class Layer:
                 fix=fix,
             )
 
-    def parameter_shards(self, config: "TransformerConfig", layer: int, tp: int) -> Iterable[ParameterShard]:
+    def parameter_shards(self, config: ModelConfig, layer: int, tp: int) -> Iterable[ParameterShard]:
         """Return the parameters of the first of ``tp`` ranks, named as in the module."""
         shards: Iterable[ParameterShard] = load_with_torch("layers.measure").list_shards(self, config, tp)
         return shards
 
-    def count_parameters(self, config: "TransformerConfig", layer: int) -> int:
+    def count_parameters(self, config: ModelConfig, layer: int) -> int:
         """Count the parameters of the whole layer."""
         return sum(shard.size for shard in self.parameter_shards(config, layer, 1))
 
-    def count_active(self, config: "TransformerConfig", layer: int) -> int:
+    def count_active(self, config: ModelConfig, layer: int) -> int:
         """Count the weights of matrices that multiply each token."""
         matrices = sum(each.size for each in self.parameter_shards(config, layer, 1) if len(each.shape) > 1)
         return min(matrices, self._measure(config).flops // (2 * _SHORT_LEN))
 
-    def other_flops(self, config: "TransformerConfig", layer: int, seq_len: int) -> float:
+    def other_flops(self, config: ModelConfig, layer: int, seq_len: int) -> float:
         """Count the FLOPs per trained token, forward and backward, beyond six for each active weight."""
         length = max(seq_len, 1)
         forward = self._measure(config, seq_len=length).flops / length
         return max(0.0, 3 * forward - 6 * self.count_active(config, layer))
 
-    def saved_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> SavedBytes:
+    def saved_bytes(self, config: ModelConfig, load: LocalMicrobatch) -> SavedBytes:
         """Count what a microbatch saves for the backward pass."""
         tokens = load.stream if isinstance(self, Norm) else load.tokens
         found = self._measure(config, load.batch, tokens // load.batch, load.short)
@@ -114,19 +115,19 @@ class Layer:
         )
         return SavedBytes(whole=whole, products=products)
 
-    def activation_width(self, config: "TransformerConfig") -> int:
+    def activation_width(self, config: ModelConfig) -> int:
         """Count the values per token of the widest activation."""
         return self._measure(config).largest // _SHORT_LEN
 
-    def inference_width(self, config: "TransformerConfig", value_bytes: int) -> int:
+    def inference_width(self, config: ModelConfig, value_bytes: int) -> int:
         """Count the values per token, of ``value_bytes`` each, that a pass without gradients holds."""
         return 3 * self.activation_width(config)
 
     def _measure(
-        self, config: "TransformerConfig", batch: int = 1, seq_len: int = _SHORT_LEN, value_bytes: int = 4
-    ) -> "Measurement":
+        self, config: ModelConfig, batch: int = 1, seq_len: int = _SHORT_LEN, value_bytes: int = 4
+    ) -> ForwardCosts:
         measure = load_with_torch("layers.measure").measure
-        found: Measurement = measure(self, config, batch, seq_len, value_bytes)
+        found: ForwardCosts = measure(self, config, batch, seq_len, value_bytes)
         return found
 
 
@@ -157,7 +158,7 @@ class Mixer(Layer):
     pre_norm_name: ClassVar[str] = "attention_norm"
     """The name of the norm before it."""
 
-    def mix(self, module: "nn.Module", x_bsh: "Tensor", call: "ForwardContext", layer: int) -> "Tensor":
+    def mix(self, module: "nn.Module", x_bsh: "Tensor", call: PassContext, layer: int) -> "Tensor":
         """Run the module in a forward pass, with the documents or the cached sequences of that pass."""
         mixed: Tensor = load_with_torch("layers.custom").mix(self, module, x_bsh, call, layer)
         return mixed
@@ -172,24 +173,22 @@ class Mixer(Layer):
         """Name of a group in ``Placement.sums`` -> number of heads, which ranks share if they are fewer."""
         return {}
 
-    def state_values(self, config: "TransformerConfig", seq_len: int) -> int:
+    def state_values(self, config: ModelConfig, seq_len: int) -> int:
         """Count the values that decoding keeps for a sequence of up to ``seq_len`` tokens."""
         if not self.keeps_state:
-            return seq_len * config.hidden_size
+            return int(seq_len * config.hidden_size)
         return int(load_with_torch("layers.measure").count_state(self, config, max(seq_len, 1)))
 
-    def gradient_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> int:
+    def gradient_bytes(self, config: ModelConfig, load: LocalMicrobatch) -> int:
         """Count the temporaries of the backward pass, if they exceed three of the widest activations."""
         return 0
 
-    def forward_work(
-        self, config: "TransformerConfig", layer: int, load: LocalMicrobatch
-    ) -> tuple[float, float]:
+    def forward_work(self, config: ModelConfig, layer: int, load: LocalMicrobatch) -> tuple[float, float]:
         """Return a rank's FLOPs beside those of matrices, and the values that it reads and writes."""
         flops = self.other_flops(config, layer, load.seq_len) / 3 * load.tokens / load.mesh.tp
         return flops, self.saved_bytes(config, load).whole / load.short
 
-    def context_bytes(self, config: "TransformerConfig", load: LocalMicrobatch) -> float:
+    def context_bytes(self, config: ModelConfig, load: LocalMicrobatch) -> float:
         """Count the bytes that a context parallel rank sends for both passes of a microbatch."""
         return 0.0
 
@@ -203,11 +202,11 @@ class BuiltInMixer(Mixer):
     masks_documents: ClassVar[bool] = True
     keeps_state: ClassVar[bool] = True
 
-    def instantiate(self, config: "TransformerConfig", layer: int, layout: "Layout") -> "nn.Module":
+    def instantiate(self, config: ModelConfig, layer: int, layout: "Layout") -> "nn.Module":
         """Call ``build``."""
         return self.build(config, layer, layout)
 
-    def mix(self, module: "nn.Module", x_bsh: "Tensor", call: "ForwardContext", layer: int) -> "Tensor":
+    def mix(self, module: "nn.Module", x_bsh: "Tensor", call: PassContext, layer: int) -> "Tensor":
         """Give the module all cached sequences at once, which lets it batch their decoding."""
         mixed: Tensor = module(x_bsh, call.sequences(layer, x_bsh.shape[1]), call.document_positions)
         return mixed

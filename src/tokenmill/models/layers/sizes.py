@@ -128,3 +128,16 @@ def gated_bytes(width: int, rows: int, load: LocalMicrobatch) -> SavedBytes:
     """Count what a gated unit saves: gate, up projection and product; if unfused, also the SiLU."""
     whole = rows * width * load.short * (3 if load.is_fused else 4)
     return SavedBytes(whole=whole, products=rows * width * load.short * 2)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ForwardCosts:
+    """Measured costs of one forward pass."""
+
+    flops: int
+    saved: int
+    """Bytes saved for the backward pass, without parameters."""
+    products: int
+    """Bytes of the outputs of matmuls, which selective recomputation keeps."""
+    largest: int
+    """Elements of the largest activation."""
