@@ -60,7 +60,7 @@ def faulty(fault: str, name: str = "Faulty") -> TransformerConfig:
     return replace(BASE, mixer={"kind": f"sample_layers.{name}", "fault": fault})
 
 
-@pytest.mark.slow_except("nothing stated-fsdp")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "layout"),
     [
@@ -124,7 +124,7 @@ def test_all_ranks_hold_what_is_planned(model: str, layout: str) -> None:
 def test_a_compiled_model_gives_the_same_outputs() -> None:
     model = Transformer(CUSTOM["convolution"])
     ids = torch.arange(16).view(2, 8)
-    assert torch.equal(torch.compile(model, backend="eager")(ids), model(ids))
+    assert torch.equal(torch.compile(model, backend="eager", fullgraph=True)(ids), model(ids))
 
 
 def test_sizes_and_flops_by_hand() -> None:

@@ -8,6 +8,7 @@ Shape letters: B batch, S positions, H hidden_size.
 """
 
 import importlib
+import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
@@ -39,7 +40,8 @@ _ABILITIES = {
 
 def load_with_torch(module: str) -> Any:
     """Import a module of ``tokenmill.models`` that imports torch, which takes seconds."""
-    return importlib.import_module(f"tokenmill.models.{module}")
+    name = f"tokenmill.models.{module}"
+    return sys.modules.get(name) or importlib.import_module(name)  # torch.compile cannot trace an import
 
 
 @dataclass(frozen=True, kw_only=True)
