@@ -180,7 +180,7 @@ def _check_layers(config: Any) -> None:
         raise ConfigError(
             "invalid attention layers",
             where="attention_layers",
-            expected=f"numbers below num_layers={config.num_layers}, in a model with another mixer",
+            expected=f"numbers below num_layers={config.num_layers}, in a model with mamba or another mixer",
             got=", ".join(map(str, outside or config.attention_layers)),
         )
     if not config.intermediate_size and not (config.mamba or config.mixer or config.feed_forward):

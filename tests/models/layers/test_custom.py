@@ -122,9 +122,10 @@ def test_all_ranks_hold_what_is_planned(model: str, layout: str) -> None:
 
 @pytest.mark.slow
 def test_a_compiled_model_gives_the_same_outputs() -> None:
-    model = Transformer(CUSTOM["convolution"])
+    model = Transformer(CUSTOM["convolution"]).double()
     ids = torch.arange(16).view(2, 8)
-    assert torch.equal(torch.compile(model, backend="eager", fullgraph=True)(ids), model(ids))
+    compiled = torch.compile(model, backend="eager", fullgraph=True)
+    torch.testing.assert_close(compiled(ids), model(ids), rtol=0, atol=1e-11)
 
 
 def test_sizes_and_flops_by_hand() -> None:
