@@ -24,7 +24,7 @@ from tokenmill.alignment.session import open_session
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import Role
 from tokenmill.cli import app
-from tokenmill.cli.estimates import check_estimates, estimate_jobs, fit_recipe
+from tokenmill.api.estimates import check_estimates, estimate_jobs, fit_recipe
 from tokenmill.errors import ConfigError
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.named_files import load_hardware

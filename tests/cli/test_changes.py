@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tokenmill.cli.changes import changed_jobs
+from tokenmill.api.changes import changed_jobs
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Sharding
 

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from tokenmill import recipes
 from tokenmill.cli import app
-from tokenmill.cli.used_weights import choose_run_dir
+from tokenmill.api.used_weights import choose_run_dir
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.evaluation.harness.catalog import task_names
 from tokenmill.evaluation.tasks.suites import SUITES

@@ -16,7 +16,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from tokenmill import cli, storage
-from tokenmill.cli.notifications import Notifier, NotifyOptions
+from tokenmill.api.notifications import Notifier, NotifyOptions
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import Driver
 from tokenmill.executors.events import Event, record_event

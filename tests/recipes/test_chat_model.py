@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from tokenmill import recipes, storage
 from tokenmill.cli import app
-from tokenmill.cli.estimates import estimate_jobs
+from tokenmill.api.estimates import estimate_jobs
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.inputs.listing import list_input

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from tokenmill import recipes
 from tokenmill.checkpoint_index import FORMAT_VERSION, index_digest
 from tokenmill.cli import app
-from tokenmill.cli.estimates import fit_recipe
+from tokenmill.api.estimates import fit_recipe
 from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.executors.graph import lay_out
 from tokenmill.models.presets import preset

@@ -7,7 +7,7 @@ import pytest
 
 PLAN = """
 import sys
-from tokenmill.cli.estimates import estimate_jobs
+from tokenmill.api.estimates import estimate_jobs
 from tokenmill.recipes import load_recipe
 
 assert estimate_jobs(load_recipe(sys.argv[1], need_inputs=False))["train"].values["asked"]

@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 
 from tokenmill import recipes
 from tokenmill.cli import app
-from tokenmill.cli.estimates import estimate_jobs
+from tokenmill.api.estimates import estimate_jobs
 from tokenmill.executors.planning.estimate import estimator_of
 from tokenmill.training.trainer import run
 

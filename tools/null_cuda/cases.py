@@ -21,7 +21,7 @@ import torch
 from lib.program import Row, new_row
 from null_cuda.device import counting
 
-from tokenmill.cli.estimates import estimate_jobs
+from tokenmill.api.estimates import estimate_jobs
 from tokenmill.executors.job import Recipe
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.values import build

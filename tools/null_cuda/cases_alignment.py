@@ -35,7 +35,7 @@ from tokenmill.alignment.reinforcement.sampling import SampleRequest
 from tokenmill.alignment.result import TunedWeights
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import SCORE, Role
-from tokenmill.cli.estimates import check_estimates, fit_recipe
+from tokenmill.api.estimates import check_estimates, fit_recipe
 from tokenmill.executors.job import Job, Recipe, Task
 from tokenmill.models.layer_configs import MambaConfig
 from tokenmill.models.presets import preset

@@ -16,7 +16,7 @@ from null_cuda.device import counting
 from null_cuda.replay import replay_rows
 
 from tokenmill import recipes, values
-from tokenmill.cli.estimates import estimate_jobs
+from tokenmill.api.estimates import estimate_jobs
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig

@@ -8,8 +8,8 @@ import typer
 
 from tokenmill import storage
 from tokenmill.cli.command import Output, RunArgument, command
-from tokenmill.cli.notifications import Warnings, open_saved_outboxes
-from tokenmill.cli.placement import redactor_of
+from tokenmill.api.notifications import Warnings, open_saved_outboxes
+from tokenmill.api.placement import redactor_of
 from tokenmill.executors.events import Event
 from tokenmill.executors.run_state import read_run
 from tokenmill.html.units import moment

@@ -9,7 +9,7 @@ from tokenmill.cli.command import (
     RunArgument,
     command,
 )
-from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.executors.run_state import read_run
 from tokenmill.operations.cancel import cancel as cancel_run
 from tokenmill.operations.cancel import cancel_shard

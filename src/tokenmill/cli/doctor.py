@@ -15,8 +15,8 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.cli.command import Output, SetOption, command
-from tokenmill.cli.placement import PlacementOptions, make_executor, save_placement
-from tokenmill.cli.plan_view import show_plan
+from tokenmill.api.placement import PlacementOptions, make_executor, save_placement
+from tokenmill.api.plan_view import show_plan
 from tokenmill.cli.run import with_secrets
 from tokenmill.doctor.diagnosis import Diagnosis, diagnose
 from tokenmill.doctor.evidence import Evidence, read_evidence

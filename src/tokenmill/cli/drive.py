@@ -6,8 +6,8 @@ from types import FrameType
 
 from tokenmill import recipes, storage
 from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
-from tokenmill.cli.notifications import NotifyOptions, load_notify_options
-from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
+from tokenmill.api.notifications import NotifyOptions, load_notify_options
+from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
 from tokenmill.cli.run import DriverArguments, drive_run, with_secrets
 from tokenmill.environment import variable
 from tokenmill.errors import IdentityError

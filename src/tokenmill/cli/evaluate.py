@@ -20,7 +20,7 @@ from typer.core import TyperGroup
 from tokenmill import storage
 from tokenmill.cli.command import Output, SetOption, app, command
 from tokenmill.cli.evaluate_models import evaluate_models
-from tokenmill.cli.evaluation_results import (
+from tokenmill.api.evaluation_results import (
     NamedResults,
     details_of,
     no_model,

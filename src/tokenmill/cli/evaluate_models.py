@@ -9,11 +9,11 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.cli.command import ControllerOption, DetachOption, Output, SetOption
-from tokenmill.cli.evaluation_results import ranked_models
-from tokenmill.cli.notifications import NotifyOptions
-from tokenmill.cli.placement import PlacementOptions
+from tokenmill.api.evaluation_results import ranked_models
+from tokenmill.api.notifications import NotifyOptions
+from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.run import RecipeRun, RunMode, serve_torchrun_rank, start_run
-from tokenmill.cli.used_weights import choose_run_dir, print_origin
+from tokenmill.api.used_weights import choose_run_dir, print_origin
 from tokenmill.config import Place, Values, parse_yaml, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import scorecard

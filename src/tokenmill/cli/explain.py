@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from tokenmill.cli.command import Output, RunArgument, command
-from tokenmill.cli.placement import PlacementOptions
+from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.queue import observing_executor
 from tokenmill.executors.run_state import read_run
 from tokenmill.operations.explain import explain as explain_target

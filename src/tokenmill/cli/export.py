@@ -13,7 +13,7 @@ from tokenmill.alignment.adapter_card import build_card
 from tokenmill.alignment.new_tokens import TOKENS_NAME
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument
-from tokenmill.cli.used_weights import print_origin
+from tokenmill.api.used_weights import print_origin
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.executors.inputs.weights_origin import find_origin, refuse_adapter
 from tokenmill.executors.job import Piece

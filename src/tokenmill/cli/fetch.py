@@ -6,8 +6,8 @@ import typer
 
 from tokenmill import storage
 from tokenmill.cli.command import Output, command
-from tokenmill.cli.notifications import NotifyOptions
-from tokenmill.cli.placement import PlacementOptions, make_executor
+from tokenmill.api.notifications import NotifyOptions
+from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.cli.run import DriverArguments, drive_run, serve_torchrun_rank, with_secrets
 from tokenmill.config import Place
 from tokenmill.errors import IdentityError

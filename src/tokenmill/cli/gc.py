@@ -7,7 +7,7 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.cli.command import Output, RunArgument, command
-from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.executors.quota.intermediates import with_release
 from tokenmill.executors.quota.release import ReleasedPort, release_ports
 from tokenmill.executors.run_state import folders_of, read_run

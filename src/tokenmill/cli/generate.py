@@ -16,7 +16,7 @@ import torch
 import typer
 
 from tokenmill.cli.command import Output, command
-from tokenmill.cli.used_weights import print_origin
+from tokenmill.api.used_weights import print_origin
 from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.errors import InputError
 from tokenmill.executors.inputs.weights_origin import find_origin

@@ -10,7 +10,7 @@ import typer
 
 from tokenmill import storage
 from tokenmill.cli.command import Output, RunArgument, command
-from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.hostlist import expand_hostlist

@@ -8,8 +8,8 @@ from typing import Any
 
 from tokenmill import recipes, storage
 from tokenmill.cli.command import Output
-from tokenmill.cli.notifications import NotifyOptions
-from tokenmill.cli.placement import PlacementOptions, make_executor, site_of
+from tokenmill.api.notifications import NotifyOptions
+from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.cli.run import DriverArguments, drive_run, with_secrets
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor

@@ -3,9 +3,9 @@
 import sys
 
 from tokenmill import recipes
-from tokenmill.cli.changes import changed_jobs
+from tokenmill.api.changes import changed_jobs
 from tokenmill.cli.command import Output, RecipeArgument, RunOption, SetOption, command
-from tokenmill.cli.estimates import (
+from tokenmill.api.estimates import (
     EstimateOptions,
     check_estimates,
     estimate_jobs,
@@ -14,10 +14,10 @@ from tokenmill.cli.estimates import (
     print_estimates,
     quiet_estimates,
 )
-from tokenmill.cli.placement import PlacementOptions, make_executor
-from tokenmill.cli.plan_view import show_plan
+from tokenmill.api.placement import PlacementOptions, make_executor
+from tokenmill.api.plan_view import show_plan
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
-from tokenmill.cli.used_weights import print_commits
+from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import ConfigError
 from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.recipes.begun import keep_begun_trainings

@@ -4,7 +4,7 @@ import time
 from collections.abc import Mapping
 
 from tokenmill import storage
-from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.site import Site

@@ -2,7 +2,7 @@
 
 from tokenmill import storage
 from tokenmill.cli.command import Output, RunArgument, command
-from tokenmill.cli.placement import redactor_of
+from tokenmill.api.placement import redactor_of
 from tokenmill.operations import report as reports
 from tokenmill.operations.results import print_results
 

@@ -13,8 +13,8 @@ from tokenmill.cli.command import (
     RunArgument,
     command,
 )
-from tokenmill.cli.notifications import NotifyOptions, load_notify_options, warn_of_unsaved_targets
-from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
+from tokenmill.api.notifications import NotifyOptions, load_notify_options, warn_of_unsaved_targets
+from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
 from tokenmill.cli.run import (
     DriverArguments,
     ReleaseOption,
@@ -24,7 +24,7 @@ from tokenmill.cli.run import (
     serve_torchrun_rank,
     with_secrets,
 )
-from tokenmill.cli.used_weights import print_commits
+from tokenmill.api.used_weights import print_commits
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.controller import check_kind
 from tokenmill.executors.inputs.downloads import download_models

@@ -15,7 +15,7 @@ from typing import Annotated
 import typer
 
 from tokenmill import recipes, storage
-from tokenmill.cli.changes import changed_jobs
+from tokenmill.api.changes import changed_jobs
 from tokenmill.cli.command import (
     ControllerOption,
     DetachOption,
@@ -25,8 +25,8 @@ from tokenmill.cli.command import (
     SetOption,
     command,
 )
-from tokenmill.cli.estimates import HardwareOption, check_estimates, fit_recipe
-from tokenmill.cli.notifications import (
+from tokenmill.api.estimates import HardwareOption, check_estimates, fit_recipe
+from tokenmill.api.notifications import (
     Notifier,
     NotifyOptions,
     check_targets,
@@ -34,9 +34,9 @@ from tokenmill.cli.notifications import (
     warn_if_detached,
     warn_of_unsaved_targets,
 )
-from tokenmill.cli.placement import PlacementOptions, make_executor, save_placement, site_of
-from tokenmill.cli.plan_view import show_plan
-from tokenmill.cli.used_weights import print_commits
+from tokenmill.api.placement import PlacementOptions, make_executor, save_placement, site_of
+from tokenmill.api.plan_view import show_plan
+from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import JobError, StorageError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor

@@ -19,7 +19,7 @@ from tokenmill import storage
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument, ModelLoadOptions, TemplateOption
 from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
-from tokenmill.cli.used_weights import print_origin
+from tokenmill.api.used_weights import print_origin
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
 from tokenmill.executors.inputs.model_names import path_or_hub
 from tokenmill.executors.inputs.weights_origin import find_origin

@@ -15,7 +15,7 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.cli.command import Output, SetOption
-from tokenmill.cli.placement import PlacementOptions, make_executor, save_placement
+from tokenmill.api.placement import PlacementOptions, make_executor, save_placement
 from tokenmill.cli.run import with_secrets
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver import run_recipe

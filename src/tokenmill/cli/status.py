@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill.cli.command import Output, RunArgument, command
-from tokenmill.cli.prometheus import PrometheusOption, write_metrics
+from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.executors.run_state import driver_of
 from tokenmill.operations.controller_status import controller_label, find_controller
 from tokenmill.operations.cost import total

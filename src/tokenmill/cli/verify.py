@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from tokenmill.cli.command import Output, RunArgument, command
-from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.html import units
 from tokenmill.operations.progress import verify_progress
 from tokenmill.operations.verify import repair as withdraw

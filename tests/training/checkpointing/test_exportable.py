@@ -4,7 +4,7 @@ import pytest
 import yaml
 from gemma4_options import GEMMA4
 
-from tokenmill.cli.estimates import fit_recipe
+from tokenmill.api.estimates import fit_recipe
 from tokenmill.errors import TokenmillError
 from tokenmill.models.presets import preset
 from tokenmill.recipes import load_recipe

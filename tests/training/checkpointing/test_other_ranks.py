@@ -11,8 +11,8 @@ from training_programs import changed
 from training_runs import Inputs, one, steps
 
 from tokenmill import recipes
-from tokenmill.cli.changes import changed_jobs
-from tokenmill.cli.estimates import check_estimates, estimate_jobs, fit_recipe
+from tokenmill.api.changes import changed_jobs
+from tokenmill.api.estimates import check_estimates, estimate_jobs, fit_recipe
 from tokenmill.errors import ConfigError, StorageError
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Resources

@@ -12,7 +12,7 @@ from training_programs import changed, learner, one_world, task_for
 from training_runs import metrics, one
 
 from tokenmill import recipes, values
-from tokenmill.cli.estimates import fit_recipe
+from tokenmill.api.estimates import fit_recipe
 from tokenmill.executors.attempt import TaskPosition, run_attempt
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Resources

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill.cli.placement import PlacementOptions, make_executor, site_of
+from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.cli.run import with_secrets
 from tokenmill.errors import ConfigError
 from tokenmill.executors import secrets, worker

@@ -5,8 +5,8 @@ from dataclasses import asdict
 from typing import Any
 
 from tokenmill.cli.command import Output
-from tokenmill.cli.estimates import check_estimates, estimate_jobs, plain_estimates, print_estimates
-from tokenmill.cli.placement import site_of
+from tokenmill.api.estimates import check_estimates, estimate_jobs, plain_estimates, print_estimates
+from tokenmill.api.placement import site_of
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.inputs.task_limit import describe_task_limits

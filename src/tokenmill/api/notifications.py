@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Self
 import typer
 
 from tokenmill import config, recipes, storage
-from tokenmill.cli.placement import PlacementOptions, load_placement, site_of
-from tokenmill.cli.prometheus import PrometheusOption, write_metrics
+from tokenmill.api.placement import PlacementOptions, load_placement, site_of
+from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, JobError, TokenmillError
 from tokenmill.executors.backends.slurm.site import Site
