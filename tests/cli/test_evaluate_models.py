@@ -10,8 +10,8 @@ from lib.hub_benchmarks import publish_benchmark
 from typer.testing import CliRunner
 
 from tokenmill import recipes
-from tokenmill.cli import app
 from tokenmill.api.used_weights import choose_run_dir
+from tokenmill.cli import app
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.evaluation.harness.catalog import task_names
 from tokenmill.evaluation.tasks.suites import SUITES

@@ -11,8 +11,8 @@ import pytest
 from typer.testing import CliRunner
 
 from tokenmill import recipes, storage
-from tokenmill.cli import app
 from tokenmill.api.estimates import estimate_jobs
+from tokenmill.cli import app
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.inputs.listing import list_input

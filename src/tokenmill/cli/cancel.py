@@ -4,12 +4,12 @@ from typing import Annotated
 
 import typer
 
+from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.cli.command import (
     Output,
     RunArgument,
     command,
 )
-from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.executors.run_state import read_run
 from tokenmill.operations.cancel import cancel as cancel_run
 from tokenmill.operations.cancel import cancel_shard

@@ -18,8 +18,6 @@ import typer
 from typer.core import TyperGroup
 
 from tokenmill import storage
-from tokenmill.cli.command import Output, SetOption, app, command
-from tokenmill.cli.evaluate_models import evaluate_models
 from tokenmill.api.evaluation_results import (
     NamedResults,
     details_of,
@@ -28,6 +26,8 @@ from tokenmill.api.evaluation_results import (
     ranked_models,
     results_of,
 )
+from tokenmill.cli.command import Output, SetOption, app, command
+from tokenmill.cli.evaluate_models import evaluate_models
 from tokenmill.config import Values, build, override
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import leaderboard as boards

@@ -15,8 +15,8 @@ from typing import Annotated, Any
 import torch
 import typer
 
-from tokenmill.cli.command import Output, command
 from tokenmill.api.used_weights import print_origin
+from tokenmill.cli.command import Output, command
 from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.errors import InputError
 from tokenmill.executors.inputs.weights_origin import find_origin

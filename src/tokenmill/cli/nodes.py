@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from tokenmill import storage
-from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.hostlist import expand_hostlist

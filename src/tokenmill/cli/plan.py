@@ -4,7 +4,6 @@ import sys
 
 from tokenmill import recipes
 from tokenmill.api.changes import changed_jobs
-from tokenmill.cli.command import Output, RecipeArgument, RunOption, SetOption, command
 from tokenmill.api.estimates import (
     EstimateOptions,
     check_estimates,
@@ -16,8 +15,9 @@ from tokenmill.api.estimates import (
 )
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.plan_view import show_plan
-from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.api.used_weights import print_commits
+from tokenmill.cli.command import Output, RecipeArgument, RunOption, SetOption, command
+from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.errors import ConfigError
 from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.recipes.begun import keep_begun_trainings

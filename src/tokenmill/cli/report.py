@@ -1,8 +1,8 @@
 """``tokenmill report``."""
 
 from tokenmill import storage
-from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.api.placement import redactor_of
+from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.operations import report as reports
 from tokenmill.operations.results import print_results
 

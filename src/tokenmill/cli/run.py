@@ -16,15 +16,6 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.api.changes import changed_jobs
-from tokenmill.cli.command import (
-    ControllerOption,
-    DetachOption,
-    Output,
-    RecipeArgument,
-    RunOption,
-    SetOption,
-    command,
-)
 from tokenmill.api.estimates import HardwareOption, check_estimates, fit_recipe
 from tokenmill.api.notifications import (
     Notifier,
@@ -37,6 +28,15 @@ from tokenmill.api.notifications import (
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement, site_of
 from tokenmill.api.plan_view import show_plan
 from tokenmill.api.used_weights import print_commits
+from tokenmill.cli.command import (
+    ControllerOption,
+    DetachOption,
+    Output,
+    RecipeArgument,
+    RunOption,
+    SetOption,
+    command,
+)
 from tokenmill.errors import JobError, StorageError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
