@@ -1,6 +1,7 @@
 """``tokenmill plan``."""
 
 import sys
+from dataclasses import dataclass
 
 from tokenmill import recipes
 from tokenmill.api.changes import changed_jobs
@@ -16,13 +17,20 @@ from tokenmill.api.estimates import (
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.plan_view import show_plan
 from tokenmill.api.used_weights import print_commits
-from tokenmill.cli.command import Output, RecipeArgument, RunOption, SetOption, command
+from tokenmill.cli.command import Output, RecipeArgument, RunOption, SetOption, SweepOption, command
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.errors import ConfigError
 from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.recipes.begun import keep_begun_trainings
 
 __all__: list[str] = []
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlanOptions(EstimateOptions):
+    """Options of ``plan`` for what it predicts."""
+
+    sweep: SweepOption = None
 
 
 @command
@@ -32,11 +40,12 @@ def plan(
     overrides: SetOption = None,
     *,
     rehearsal: SimulationOptions,
-    foresight: EstimateOptions,
+    foresight: PlanOptions,
     placement: PlacementOptions,
     output: Output,
 ) -> None:
     """Show jobs, shards, scripts, core-hours and training estimates; only --pilot runs anything."""
+    overrides = [*(overrides or ()), *recipes.overrides_of_options(foresight.sweep or ())]
     has_pilot = rehearsal.pilot or rehearsal.pilot_share > 0
     if has_pilot and foresight.only_layouts:
         raise ConfigError("--only-layouts has no pilot", where="--pilot", fix="leave one of the two out")
