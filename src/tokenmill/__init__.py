@@ -2,15 +2,55 @@
 
     crawl -> documents -> filters -> dedup -> tokens -> training -> checkpoints -> evaluation -> alignment
 
-Every arrow is a job, and one executor abstraction runs every job.
+Every arrow is a job, and one executor abstraction runs every job. From Python::
+
+    run = tokenmill.run("own-model", "runs/mine", {"inputs.documents": "texts"})
+    run.plot()
+    tokenmill.load_model(run).generate("Once upon a time")
+
+Every worker and every command imports this module, so each name is imported only when it is first used.
+Type checkers find the names in ``__init__.pyi``.
 """
 
+import importlib
 import sys
 
 from tokenmill import moved
 
-__all__: list[str] = []
+_MODULES = {
+    "Document": "data.document",
+    "Evaluation": "api.evaluation_run",
+    "Model": "api.model",
+    "Run": "api.runs",
+    "RunPlan": "api.plan_view",
+    "TokenmillError": "errors",
+    "evaluate": "api.evaluating",
+    "load_model": "api.model",
+    "open_run": "api.runs",
+    "plan": "api.running",
+    "read_documents": "api.documents",
+    "run": "api.running",
+}
+"""The module of each name that the package offers."""
+
+__all__ = list(_MODULES)
 
 __version__ = "0.1.0"
 
 sys.meta_path.insert(0, moved.Finder)
+
+
+def __getattr__(name: str) -> object:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    try:
+        module = importlib.import_module(f"{__name__}.{_MODULES[name]}")
+    except ModuleNotFoundError as error:
+        values = importlib.import_module(f"{__name__}.values")
+        raise values.missing_package(error.name or "", f"{__name__}.{name}") from error
+    globals()[name] = getattr(module, name)
+    return globals()[name]
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *_MODULES})

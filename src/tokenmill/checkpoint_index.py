@@ -3,6 +3,7 @@
 import contextlib
 import hashlib
 import json
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
@@ -22,7 +23,9 @@ __all__ = [
     "index_digest",
     "known_steps",
     "list_steps",
+    "metrics_files",
     "read_index",
+    "read_metrics",
     "record_newest",
     "state_of",
     "step_folder",
@@ -179,3 +182,24 @@ def read_index(url: str) -> dict[str, Any]:
 def state_of(index: Mapping[str, Any]) -> State:
     """Metadata in the content of an index."""
     return State(**{key: index[key] for key in ("step", "consumed_tokens", "model", "extra")})
+
+
+def metrics_files(url: str) -> dict[int, str]:
+    """Return the URL of each file of metrics in a checkpoint folder, by the step of its checkpoint."""
+    folder = storage.join(url, "metrics")
+    files = {int(name.split(".")[0]): storage.join(folder, name) for name in storage.list_names(folder)}
+    return dict(sorted(files.items()))
+
+
+def read_metrics(url: str, *, last_step: float = math.inf) -> list[dict[str, Any]]:
+    """The metrics records in a run's checkpoint folder, up to the checkpoint of a step, oldest first."""
+    with storage_errors(url, "read the metrics of"):
+        parts = {
+            step: storage.read_bytes(file) for step, file in metrics_files(url).items() if step <= last_step
+        }
+    records: list[dict[str, Any]] = []
+    covered = -1  # the file of a rank that was cut off may overlap with those of its successor
+    for step, part in parts.items():
+        records += [record for line in part.splitlines() if (record := json.loads(line))["step"] > covered]
+        covered = step
+    return records

@@ -23,9 +23,12 @@ tokenmill.errors.ConfigError: unknown key 'num_token'
 
 import copy
 import dataclasses
+import json
+import numbers
+import os
 import re
 import shlex
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -41,6 +44,7 @@ __all__ = [
     "Values",
     "build",
     "dropped_keys",
+    "format_value",
     "is_merge",
     "load_entry",
     "load_yaml",
@@ -193,6 +197,23 @@ def parse_override(text: str) -> tuple[Path, Any]:
         if re.match(r"\s*[\[{]", value):
             raise
         return path, value.strip()  # a path such as `a: b.warc` is text, though not YAML
+
+
+def format_value(value: Any, where: str) -> str:
+    """Return YAML on one line that the value of an override parses back to the same value."""
+    if value is None or isinstance(value, bool | str | os.PathLike):
+        return json.dumps(value, ensure_ascii=False, default=os.fspath)
+    if isinstance(value, numbers.Integral):
+        return str(int(value))
+    if isinstance(value, numbers.Real):
+        return repr(float(value)).replace("inf", ".inf").replace("nan", ".nan")
+    if isinstance(value, Mapping):
+        pairs = (f"{format_value(key, where)}: {format_value(item, where)}" for key, item in value.items())
+        return f"{{{', '.join(pairs)}}}"
+    if isinstance(value, Iterable):
+        return f"[{', '.join(format_value(item, where) for item in value)}]"
+    expected = "numbers, texts, lists or mappings"
+    raise ConfigError("a recipe cannot hold this value", where=where, expected=expected, got=repr(value))
 
 
 def is_merge(text: str) -> bool:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tokenmill import recipes, storage
-from tokenmill.cli.generate import ModelLoadOptions
+from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.cli.serve_job import JobOptions, arguments_of
 from tokenmill.errors import EndpointError
 from tokenmill.executors.job import Job, Shard, Task, TaskStopped

@@ -11,8 +11,9 @@ from chat_models import TEMPLATES, TOOLS, family
 from fastapi.testclient import TestClient
 from scripted_model import ScriptedBatcher
 
+from tokenmill.api.model import Model
+from tokenmill.api.model_options import TextOptions
 from tokenmill.cli import chat as chat_command
-from tokenmill.cli.generate import TextOptions
 from tokenmill.data.document import Document
 from tokenmill.inference.batch.backends import EngineBackend
 from tokenmill.inference.batch.config import BatchConfig
@@ -211,6 +212,6 @@ def test_the_terminal_shows_reasoning_apart(
 ) -> None:
     batcher: Any = ScriptedBatcher(family("qwen"), lambda prompt: f"{THOUGHT}Turn {prompt.count('user')}.")
     monkeypatch.setattr("sys.stdin", io.StringIO("A\nB\n/reset\nC\n"))
-    chat_command._talk(batcher.model, batcher, Chat(()), TextOptions())
+    chat_command._talk(Model(batcher.model, batcher), Chat(()), TextOptions())
     shown = capsys.readouterr()
     assert (shown.out, shown.err.count("Hm.\n\n")) == ("Turn 1.\nTurn 2.\nTurn 1.\n", 3)

@@ -16,6 +16,7 @@ The modules behind the names of ``tokenmill``::
 The modules below both those and the commands::
 
     driving                     loads, checks and drives a run, and prints its results
+    evaluation_run              the run that scores models
     placement                   the executor of a run
     changes                     configs that changed since the run was last started
     estimates, plan_view        predictions, and the plan as it is shown

@@ -1,12 +1,22 @@
 """The plan of a run as ``plan`` and ``run --dry-run`` show it."""
 
-from collections.abc import Sequence
-from dataclasses import asdict
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from tokenmill.api.estimates import check_estimates, estimate_jobs, plain_estimates, print_estimates
+from tokenmill import recipes
+from tokenmill.api.changes import changed_jobs
+from tokenmill.api.estimates import (
+    check_estimates,
+    estimate_jobs,
+    fit_recipe,
+    plain_estimates,
+    print_estimates,
+)
+from tokenmill.api.options import Output
 from tokenmill.api.placement import site_of
-from tokenmill.cli.command import Output
+from tokenmill.api.used_weights import print_commits
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.inputs.task_limit import describe_task_limits
@@ -15,12 +25,41 @@ from tokenmill.executors.launch import Executor
 from tokenmill.html import units
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.tables import print_plan
+from tokenmill.recipes.begun import keep_begun_trainings
 
-__all__ = ["show_plan"]
+__all__ = ["RunPlan", "show_plan"]
 
 
-def show_plan(output: Output, recipe: Recipe, run_dir: str, executor: Executor, hardware: str = "") -> None:
-    """Show jobs, shards, core-hours, cost and training estimates.
+@dataclass(frozen=True, kw_only=True)
+class RunPlan:
+    """The jobs that a run would start, and their cost."""
+
+    jobs: Mapping[str, JobPreview] = field(repr=False)
+    """State, shards, tasks and scripts of each job, by its name."""
+    estimates: Mapping[str, Any] = field(repr=False)
+    """Predicted memory and time of each training, as plain values, by the job's name."""
+    core_hours: float
+    """Request of the first launches: tasks times cores times time limit."""
+    cost: float
+    """Price of that request at the site."""
+
+
+def load_for_plan(
+    recipe: str, run_dir: str, overrides: Sequence[str], hardware: str, output: Output
+) -> Recipe:
+    """Load a recipe and check it as a run would; print how it differs from the one in the run folder."""
+    loaded = keep_begun_trainings(recipes.load_recipe(recipe, overrides), run_dir)
+    for sentence in changed_jobs(loaded, run_dir):
+        print(sentence, file=sys.stderr)
+    loaded, _ = fit_recipe(loaded, recipe, run_dir, hardware, overrides)
+    print_commits(loaded, run_dir, output)
+    return loaded
+
+
+def show_plan(
+    output: Output, recipe: Recipe, run_dir: str, executor: Executor, hardware: str = ""
+) -> RunPlan:
+    """Show and return jobs, shards, core-hours, cost and training estimates.
 
     Raises:
         ConfigError: a job cannot run with its parallel layout.
@@ -61,6 +100,8 @@ def show_plan(output: Output, recipe: Recipe, run_dir: str, executor: Executor, 
 
     output.show(value, show, quiet)
     check_estimates(predicted)
+    by_name = {preview.name: preview for preview in previews}
+    return RunPlan(jobs=by_name, estimates=value["outlooks"], core_hours=hours, cost=cost)
 
 
 def _typical_hours(previews: Sequence[JobPreview]) -> float:

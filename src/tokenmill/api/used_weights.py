@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 
 from tokenmill import storage
-from tokenmill.cli.command import Output
+from tokenmill.api.options import Output
 from tokenmill.errors import IdentityError
 from tokenmill.executors.changes import changed_inputs, describe_changes, is_fresh
 from tokenmill.executors.inputs.downloads import describe_models

@@ -2,15 +2,13 @@
 
 Every command is defined in the module of its name, which is imported only on use, since importing all of
 them takes seconds. A command prints a table, JSON with ``--json``, or bare values with ``--quiet``. An error
-is one block on stderr; the exit code is 1, or 2 for wrong usage. The other modules support the commands::
+is one block on stderr; the exit code is 1, or 2 for wrong usage. The work that Python can ask for too is in
+``tokenmill.api``. The other modules support the commands::
 
     command                     the decorator, common options, output and errors
-    placement, queue            the executor of a run, and its tasks in SLURM's queue
-    changes                     configs that changed since the run was last started
-    estimates, simulation       predictions for ``plan``
-    notifications, prometheus   ``--notify`` and ``--prometheus``
+    queue                       the tasks of a run in SLURM's queue
+    pilot, simulation           predictions for ``plan``
     evaluate_models             ``evaluate MODEL``
-    evaluation_results          paths that ``evaluate`` reads
     serve_job                   ``serve`` as a SLURM job
 """
 

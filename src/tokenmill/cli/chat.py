@@ -1,20 +1,18 @@
 """``tokenmill chat``."""
 
 import contextlib
-import signal
 import sys
-import threading
-from collections.abc import Iterator, Sequence
 from typing import Annotated
 
 import typer
 
+from tokenmill.api.model import Model, deferred_interrupt
+from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.cli.command import Output, command
-from tokenmill.cli.generate import ModelArgument, ModelLoadOptions, TemplateOption, TextOptions, stream_text
+from tokenmill.cli.generate import ModelArgument, TemplateOption
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
-from tokenmill.inference.generation.batching import Batcher, SequenceState
-from tokenmill.inference.loading import LoadedModel
+from tokenmill.inference.generation.batching import SequenceState
 from tokenmill.tokens.chat.messages import Chat, Message, template_options
 from tokenmill.tokens.chat.parsing import reply_parser
 
@@ -45,12 +43,12 @@ def chat(
         defaults = read_sampling_defaults(loaded.generation_config)
         if (line := defaults.describe()) and not output.quiet:
             print(line, file=sys.stderr)
-        _talk(loaded, batcher, first, text_options.with_defaults(defaults))
+        _talk(Model(loaded, batcher), first, text_options.with_defaults(defaults))
 
 
-def _talk(loaded: LoadedModel, batcher: Batcher, first: Chat, text_options: TextOptions) -> None:
+def _talk(model: Model, first: Chat, text_options: TextOptions) -> None:
     history = first
-    print(f"{loaded.name}: {_HELP}", file=sys.stderr)
+    print(f"{model.name}: {_HELP}", file=sys.stderr)
     while (line := _read_line()) is not None and line != "/exit":
         if line == "/reset":
             history = first
@@ -59,21 +57,20 @@ def _talk(loaded: LoadedModel, batcher: Batcher, first: Chat, text_options: Text
             continue
         asked = history.then(Message("user", line))
         try:
-            text = batcher.add(text_options.request(loaded, str(len(asked.messages)), asked))
+            text = model.submit(asked, text_options, name=str(len(asked.messages)))
         except TokenmillError as error:  # the conversation is too long, or a character cannot be encoded
             print(f"error: {error}\n  /reset starts over", file=sys.stderr)
             continue
-        history = asked.then(_answer(batcher, text, loaded, text_options.stop or ()))
+        history = asked.then(_answer(model, text, text_options))
 
 
-def _answer(batcher: Batcher, text: SequenceState, model: LoadedModel, stops: Sequence[str]) -> Message:
+def _answer(model: Model, text: SequenceState, text_options: TextOptions) -> Message:
     """Stream an answer and return it; Ctrl-C stops it."""
     parser, is_reasoning = reply_parser(model.tokenizer, text.request.ids), False
-    with _deferred_interrupt() as interrupted:
-        for piece in stream_text(batcher, text, model, stops):
+    with deferred_interrupt() as interrupted, contextlib.closing(model.follow(text, text_options)) as pieces:
+        for piece in pieces:
             is_reasoning = _show(parser.add(piece), is_reasoning=is_reasoning)
             if interrupted.is_set():
-                batcher.cancel(text)
                 break
     _show(parser.finish(), is_reasoning=is_reasoning)
     print()
@@ -91,25 +88,6 @@ def _show(news: Message, *, is_reasoning: bool) -> bool:
         print("\n", file=sys.stderr, flush=True)
     print(news.content, end="", flush=True)
     return is_reasoning and not news.content
-
-
-@contextlib.contextmanager
-def _deferred_interrupt() -> Iterator[threading.Event]:
-    """Let the first Ctrl-C set an event: within a step it would leave the other ranks in a collective."""
-    interrupted = threading.Event()
-    if threading.current_thread() is not threading.main_thread():  # which alone gets signals
-        yield interrupted
-        return
-
-    def note(*_: object) -> None:
-        interrupted.set()
-        signal.signal(signal.SIGINT, before)
-
-    before = signal.signal(signal.SIGINT, note)
-    try:
-        yield interrupted
-    finally:
-        signal.signal(signal.SIGINT, before)
 
 
 def _read_line() -> str | None:

@@ -2,39 +2,21 @@
 
 import contextlib
 import inspect
-import json
 import os
 import sys
 import traceback
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import fields, is_dataclass
 from typing import Annotated, Any
 
 import typer
 
 import tokenmill
+from tokenmill.api.options import ControllerOption, DetachOption, Output, SetOption
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.inputs.cache import cached_listings
 
 __all__ = ["ControllerOption", "DetachOption", "Output", "RunArgument", "SetOption", "app", "show_errors"]
-
-
-@dataclass(frozen=True, kw_only=True)
-class Output:
-    """Output options of every command."""
-
-    json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False
-    quiet: Annotated[bool, typer.Option("--quiet", help="Print as little as possible.")] = False
-    debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False
-
-    def show(self, value: Any, table: Callable[[], object], quiet: str = "") -> None:
-        """Print plain values as JSON, or quiet lines, or a table."""
-        if self.json:
-            print(json.dumps(value, indent=1, ensure_ascii=False))
-        elif self.quiet:
-            print(quiet, end="\n" if quiet else "")
-        else:
-            table()
 
 
 app = typer.Typer(
@@ -111,27 +93,6 @@ RecipeArgument = Annotated[
 ]
 RunArgument = Annotated[str, typer.Argument(help="Folder of the run.")]
 RunOption = Annotated[str, typer.Option("--run-dir", help="Folder of the run; new, or to continue.")]
-DetachOption = Annotated[
-    bool,
-    typer.Option(
-        "--detach", help="Submit to SLURM and return; a small job behind the queued ones continues the run."
-    ),
-]
-ControllerOption = Annotated[
-    str,
-    typer.Option(
-        "--controller",
-        metavar="KIND",
-        help="Driver on SLURM: this process (process), a job that submits its successor (job), "
-        "or a short job that runs after everything queued has ended (gate).",
-    ),
-]
-SetOption = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--set", metavar="KEY=VALUE", help="Override a value by dotted path; KEY+={…} merges. Repeatable."
-    ),
-]
 SweepOption = Annotated[
     list[str] | None,
     typer.Option(

@@ -14,10 +14,10 @@ from typing import Annotated
 import typer
 
 from tokenmill import recipes, storage
+from tokenmill.api.driving import with_secrets
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement
 from tokenmill.api.plan_view import show_plan
 from tokenmill.cli.command import Output, SetOption, command
-from tokenmill.cli.run import with_secrets
 from tokenmill.doctor.diagnosis import Diagnosis, diagnose
 from tokenmill.doctor.evidence import Evidence, read_evidence
 from tokenmill.doctor.gang_size import gang_size

@@ -8,10 +8,10 @@ from typing import Annotated
 import typer
 
 from tokenmill import recipes, storage
+from tokenmill.api.driving import DriverArguments, drive_run, leave_run, with_secrets
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
 from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
 from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
-from tokenmill.cli.run import DriverArguments, drive_run, leave_run, with_secrets
 from tokenmill.environment import variable
 from tokenmill.errors import IdentityError
 from tokenmill.executors.control.controller import check_kind, hand_over, with_standby

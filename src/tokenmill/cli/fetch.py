@@ -5,10 +5,11 @@ from typing import Annotated
 import typer
 
 from tokenmill import storage
+from tokenmill.api.driving import DriverArguments, drive_run, with_secrets
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.cli.command import Output, command
-from tokenmill.cli.run import DriverArguments, drive_run, serve_torchrun_rank, with_secrets
+from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config import Place
 from tokenmill.errors import IdentityError
 from tokenmill.executors.inputs.finder import FETCH_RUN, InputFinder

@@ -1,38 +1,21 @@
-"""``tokenmill generate``, and the options that it shares with ``chat`` and ``serve``."""
+"""``tokenmill generate``, and the arguments that it shares with ``chat`` and ``serve``."""
 
-import contextlib
-import functools
 import json
-import os
 import re
 import sys
-import threading
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
-import torch
 import typer
 
-from tokenmill.api.used_weights import print_origin
+from tokenmill.api.model import Model
+from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.cli.command import Output, command
 from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.errors import InputError
-from tokenmill.executors.inputs.weights_origin import find_origin
-from tokenmill.inference.api.sampling_defaults import SamplingDefaults
-from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import DTYPES, resolve_engine
-from tokenmill.inference.generation.batching import MAX_ROWS, Batcher, Draft, SequenceState, TextRequest
-from tokenmill.inference.generation.detokenise import TextStream, stop_condition
-from tokenmill.inference.generation.sampling import Penalties, SamplingConfig
-from tokenmill.inference.loading import LoadedModel, load_model
-from tokenmill.inference.ranks.model_ranks import open_ranks
-from tokenmill.inference.speculative.drafts import load_draft
-from tokenmill.parallel.collectives import World
-from tokenmill.parallel.devices import describe
-from tokenmill.tokens.chat.messages import Chat
-from tokenmill.tokens.prompts import Conversation, prompt_ids
+from tokenmill.inference.generation.batching import Batcher
+from tokenmill.tokens.prompts import Conversation
 
 __all__ = ["ModelArgument"]
 
@@ -51,186 +34,7 @@ TemplateOption = Annotated[
         help='Options of the chat template, such as {"enable_thinking": false}.',
     ),
 ]
-SMALL_MODEL = 20_000_000
-"""Parameters below which threads wait for each other longer than they compute."""
 _HEAD_BYTES = 4096
-_NOTICE_SECONDS = 4
-
-
-@dataclass(frozen=True, kw_only=True)
-class ModelLoadOptions:
-    """Options for loading a model."""
-
-    tokenizer: Annotated[str, typer.Option("--tokenizer", metavar="FILE", help="Another tokenizer.")] = ""
-    device: Annotated[str, typer.Option("--device", help="cpu or cuda; by default cuda if available.")] = ""
-    dtype: Annotated[str, typer.Option("--dtype", help="By default bfloat16 on a GPU, else float32.")] = ""
-    weights: Annotated[str, typer.Option("--weights", help="Quantize weights: int8, int4 or nf4.")] = ""
-    tp: Annotated[
-        int, typer.Option("--tp", min=1, help="Tensor parallel ranks on this machine, one GPU each.")
-    ] = 1
-    compile: Annotated[bool, typer.Option("--compile", help="Decode by torch.compile on a CPU.")] = False
-    no_cuda_graphs: Annotated[
-        bool, typer.Option("--no-cuda-graphs", help="Launch the kernels of a decode step one by one.")
-    ] = False
-    no_triton: Annotated[
-        bool, typer.Option("--no-triton", help="Use torch's operations in place of Triton's kernels.")
-    ] = False
-    cache_tokens: Annotated[
-        int,
-        typer.Option(
-            "--cache-tokens", min=0, help="KV cache size in tokens; by default a GPU's free memory."
-        ),
-    ] = 0
-    cache_dtype: Annotated[
-        str, typer.Option("--cache-dtype", help="bfloat16 halves the KV cache on a CPU.")
-    ] = "auto"
-    threads: Annotated[
-        int, typer.Option("--threads", help="CPU threads of a rank; by default all, or 1 for a small model.")
-    ] = 0
-    draft: Annotated[
-        str,
-        typer.Option(
-            "--draft",
-            metavar="MODEL",
-            help="Speculative decoding: ngram (prompt lookup), a smaller model with the same tokenizer, "
-            "or Medusa heads.",
-        ),
-    ] = ""
-    draft_tokens: Annotated[int, typer.Option("--draft-tokens", min=1, help="Maximum draft length.")] = 4
-    typical_acceptance: Annotated[
-        bool,
-        typer.Option(
-            "--typical-acceptance",
-            help="Accept every Medusa draft token that is likely enough. Not lossless: outputs change.",
-        ),
-    ] = False
-
-    def load_draft(self, model: LoadedModel) -> Draft | None:
-        """The draft for a model, if there is one."""
-        if not self.draft and not self.typical_acceptance:
-            return None
-        return load_draft(self.draft, self.draft_tokens, model, is_typical=self.typical_acceptance)
-
-    def load(self, place: str) -> LoadedModel:
-        """Load the whole model at ``place`` into this process and set the number of CPU threads."""
-        return self._load_part(place, self._engine_config(), None)
-
-    @contextlib.contextmanager
-    def open(self, place: str, output: Output, *, max_rows: int) -> Iterator[tuple[LoadedModel, Batcher]]:
-        """Open a model and its batcher on ``tp`` ranks; print device, dtype and the weights' origin."""
-        config = self._engine_config()
-        if not output.quiet:
-            on_ranks = f", tp {self.tp}" if self.tp > 1 else ""
-            print(describe(torch.device(config.device), DTYPES[config.dtype]) + on_ranks, file=sys.stderr)
-        with contextlib.ExitStack() as stack:
-            ranks = stack.enter_context(open_ranks(functools.partial(self._load_rank, place), config))
-            print_origin(find_origin(place, ranks.model.url), output)
-            with compile_notice():
-                batcher = stack.enter_context(ranks.batcher(max_rows=min(max_rows, MAX_ROWS)))
-            yield ranks.model, batcher
-
-    def _engine_config(self) -> EngineConfig:
-        config = EngineConfig(
-            device=self.device or "auto",
-            dtype=self.dtype or "auto",
-            weights=self.weights,
-            packed_gguf=not self.dtype,
-            compile=self.compile,
-            cuda_graphs=not self.no_cuda_graphs,
-            triton=not self.no_triton,
-            cache_tokens=self.cache_tokens,
-            cache_dtype=self.cache_dtype,
-            tp=self.tp,
-        )
-        return resolve_engine(config)
-
-    def _load_rank(
-        self, place: str, config: EngineConfig, world: World | None
-    ) -> tuple[LoadedModel, Draft | None]:
-        model = self._load_part(place, config, world)
-        return model, self.load_draft(model)
-
-    def _load_part(self, place: str, config: EngineConfig, world: World | None) -> LoadedModel:
-        torch.set_num_threads(self.threads or max(len(os.sched_getaffinity(0)) // self.tp, 1))
-        loaded = load_model(place, config, tokenizer=self.tokenizer, world=world)
-        if not self.threads and loaded.engine.model.config.num_parameters < SMALL_MODEL:
-            torch.set_num_threads(1)
-        return loaded
-
-    def make_batcher(self, model: LoadedModel) -> Batcher:
-        """Make a batcher for a model and its draft.
-
-        Deprecated: use ``tokenmill.inference.generation.batching.Batcher``.
-        """
-        draft = self.load_draft(model)
-        with compile_notice():
-            return Batcher(model.engine, draft=draft)
-
-
-@dataclass(frozen=True, kw_only=True)
-class TextOptions:
-    """Sampling and stopping options; None stands for an option that the user did not give."""
-
-    max_new_tokens: Annotated[int, typer.Option("--max-new-tokens", min=1, help="Output token limit.")] = 512
-    temperature: Annotated[
-        float | None,
-        typer.Option("--temperature", help="0 is greedy decoding. Default: 0; in chat the model's own."),
-    ] = None
-    top_k: Annotated[int | None, typer.Option("--top-k", help="Keep the k most probable tokens; 0: all.")] = (
-        None
-    )
-    top_p: Annotated[float | None, typer.Option("--top-p", help="Probability mass of the kept tokens.")] = (
-        None
-    )
-    repetition_penalty: Annotated[
-        float | None,
-        typer.Option("--repetition-penalty", min=0.01, max=100, help="Penalty of repeated tokens; 1: none."),
-    ] = None
-    seed: Annotated[int, typer.Option("--seed", help="Sampling seed.")] = 0
-    stop: Annotated[list[str] | None, typer.Option("--stop", help="Stop sequence; repeatable.")] = None
-
-    def with_defaults(self, defaults: SamplingDefaults) -> "TextOptions":
-        """Return the options with a model's default for each that was not given."""
-        missing: dict[str, Any] = {
-            name: value for name, value in defaults.values.items() if getattr(self, name) is None
-        }
-        # The API also takes these two values, for all tokens and for the most probable one.
-        if missing.get("top_k") == -1:
-            missing["top_k"] = 0
-        if missing.get("top_p") == 0:
-            missing["top_p"] = sys.float_info.min
-        return replace(self, **missing)
-
-    def request(self, model: LoadedModel, name: str, prompt: str | Conversation | Chat) -> TextRequest:
-        """The request for a prompt."""
-        sampling = SamplingConfig(
-            temperature=self.temperature or 0.0,
-            top_k=self.top_k or 0,
-            top_p=1.0 if self.top_p is None else self.top_p,
-            seed=self.seed,
-        )
-        penalties = Penalties(repetition=self.repetition_penalty or 1.0)
-        return TextRequest(
-            name=name,
-            ids=prompt_ids(model.tokenizer, prompt),
-            max_new_tokens=self.max_new_tokens,
-            sampling=sampling,
-            penalties=penalties or None,
-            stop_ids=model.tokenizer.special.stop_ids,
-            is_over=stop_condition(model.tokenizer, self.stop or ()),
-        )
-
-
-@contextlib.contextmanager
-def compile_notice() -> Iterator[None]:
-    """Print a notice that kernels are being compiled, if the start of an engine takes long."""
-    text = "compiling kernels for this machine; later starts are faster"
-    timer = threading.Timer(_NOTICE_SECONDS, print, [text], {"file": sys.stderr})
-    timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()
 
 
 @command
@@ -256,60 +60,28 @@ def generate(
     if chat:
         inputs = [_message(prompt) if isinstance(prompt, str) else prompt for prompt in inputs]
     with model_options.open(model, output, max_rows=len(inputs)) as (loaded, batcher):
-        _print_answers(inputs, loaded, batcher, text_options, output)
+        _print_answers(inputs, Model(loaded, batcher), text_options, output)
         _print_accepted(batcher, model_options)
 
 
 def _print_answers(
-    inputs: Sequence[str | Conversation],
-    loaded: LoadedModel,
-    batcher: Batcher,
-    text_options: TextOptions,
-    output: Output,
+    inputs: Sequence[str | Conversation], model: Model, text_options: TextOptions, output: Output
 ) -> None:
     """Generate and print; a single answer is streamed."""
-    texts = [batcher.add(text_options.request(loaded, str(index), each)) for index, each in enumerate(inputs)]
-    if len(texts) == 1 and not (output.json or output.quiet):
+    if len(inputs) == 1 and not (output.json or output.quiet):
+        sequence = model.submit(inputs[0], text_options)
         if sys.stdout.isatty() and isinstance(inputs[0], str):
             print(inputs[0], end="", flush=True)
-        for piece in stream_text(batcher, texts[0], loaded, text_options.stop or ()):
+        for piece in model.follow(sequence, text_options):
             print(piece, end="", flush=True)
         print()
         return
-    while batcher.num_waiting or batcher.num_growing:
-        batcher.step()
     results = [
-        {
-            "prompt": prompt,
-            "text": _decode(loaded, text, text_options.stop or ()),
-            "finish_reason": text.finish_reason,
-        }
-        for prompt, text in zip(inputs, texts, strict=True)
+        {"prompt": prompt, "text": text, "finish_reason": finish_reason}
+        for prompt, (text, finish_reason) in zip(inputs, model.complete(inputs, text_options), strict=True)
     ]
     quiet = "\n".join(str(item["text"]) for item in results)
     output.show(results, lambda: _print_all(results), quiet=quiet)
-
-
-def stream_text(
-    batcher: Batcher, text: SequenceState, model: LoadedModel, stops: Sequence[str]
-) -> Iterator[str]:
-    """Step the batcher and yield pieces of the text as they are generated."""
-    stream = TextStream(model.tokenizer, stops)
-    num_streamed = 0
-    while not text.finish_reason:
-        batcher.step()
-        for token in text.ids[num_streamed:]:
-            yield stream.add(token)
-        num_streamed = len(text.ids)
-    yield stream.finish()
-
-
-def _decode(model: LoadedModel, text: SequenceState, stops: Sequence[str]) -> str:
-    stream = TextStream(model.tokenizer, stops)
-    for token in text.ids:
-        stream.add(token)
-    stream.finish()
-    return stream.text
 
 
 def _print_accepted(batcher: Batcher, options: ModelLoadOptions) -> None:

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill import recipes, storage
+from tokenmill.api.driving import DriverArguments, drive_run, with_secrets
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.cli.command import Output
-from tokenmill.cli.run import DriverArguments, drive_run, with_secrets
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.graph import lay_out

@@ -1,27 +1,22 @@
 """``tokenmill plan``."""
 
-import sys
 from dataclasses import dataclass
 
 from tokenmill import recipes
-from tokenmill.api.changes import changed_jobs
 from tokenmill.api.estimates import (
     EstimateOptions,
     check_estimates,
     estimate_jobs,
-    fit_recipe,
     plain_estimates,
     print_estimates,
     quiet_estimates,
 )
 from tokenmill.api.placement import PlacementOptions, make_executor
-from tokenmill.api.plan_view import show_plan
-from tokenmill.api.used_weights import print_commits
+from tokenmill.api.plan_view import load_for_plan, show_plan
 from tokenmill.cli.command import Output, RecipeArgument, RunOption, SetOption, SweepOption, command
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.errors import ConfigError
 from tokenmill.executors.inputs.downloads import download_models
-from tokenmill.recipes.begun import keep_begun_trainings
 
 __all__: list[str] = []
 
@@ -52,19 +47,15 @@ def plan(
     if rehearsal.simulate and not has_pilot:
         show_simulation(output, recipe, overrides or (), run_dir, rehearsal)
         return
-    loaded = recipes.load_recipe(recipe, overrides or (), need_inputs=not foresight.only_layouts)
     if foresight.only_layouts:
+        loaded = recipes.load_recipe(recipe, overrides, need_inputs=False)
         predicted = estimate_jobs(loaded, foresight.hardware)
         output.show(
             plain_estimates(predicted), lambda: print_estimates(predicted), quiet_estimates(predicted)
         )
         check_estimates(predicted)
         return
-    loaded = keep_begun_trainings(loaded, run_dir)
-    for sentence in changed_jobs(loaded, run_dir):
-        print(sentence, file=sys.stderr)
-    loaded, _ = fit_recipe(loaded, recipe, run_dir, foresight.hardware, overrides or ())
-    print_commits(loaded, run_dir, output)
+    loaded = load_for_plan(recipe, run_dir, overrides, foresight.hardware, output)
     if not has_pilot:
         show_plan(output, loaded, run_dir, make_executor(placement, only_look=True), foresight.hardware)
         return

@@ -6,6 +6,14 @@ from typing import Annotated
 import typer
 
 from tokenmill import recipes, storage
+from tokenmill.api.driving import (
+    DriverArguments,
+    ReleaseOption,
+    drive_run,
+    leave_run,
+    releasing,
+    with_secrets,
+)
 from tokenmill.api.notifications import NotifyOptions, load_notify_options, warn_of_unsaved_targets
 from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
 from tokenmill.api.used_weights import print_commits
@@ -16,15 +24,7 @@ from tokenmill.cli.command import (
     RunArgument,
     command,
 )
-from tokenmill.cli.run import (
-    DriverArguments,
-    ReleaseOption,
-    drive_run,
-    leave_run,
-    releasing,
-    serve_torchrun_rank,
-    with_secrets,
-)
+from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.controller import check_kind
 from tokenmill.executors.inputs.downloads import download_models

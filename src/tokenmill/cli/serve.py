@@ -16,9 +16,10 @@ import uvicorn
 from fastapi import FastAPI
 
 from tokenmill import storage
+from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.api.used_weights import print_origin
 from tokenmill.cli.command import Output, command
-from tokenmill.cli.generate import ModelArgument, ModelLoadOptions, TemplateOption
+from tokenmill.cli.generate import ModelArgument, TemplateOption
 from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
 from tokenmill.executors.inputs.model_names import path_or_hub

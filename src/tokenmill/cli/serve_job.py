@@ -14,9 +14,9 @@ from urllib.parse import urlsplit
 import typer
 
 from tokenmill import recipes, storage
+from tokenmill.api.driving import with_secrets
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement
 from tokenmill.cli.command import Output, SetOption
-from tokenmill.cli.run import with_secrets
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.run_state import JobStatus, read_run, recipe_status

@@ -1,5 +1,7 @@
 """The style sheet of the HTML report: light and dark, paper and phone."""
 
+import re
+
 __all__: list[str] = []
 
 STYLE = (
@@ -135,3 +137,17 @@ text { fill: var(--ink);
 @media print { section { break-inside: avoid; border: none } }
 """
 )
+_LIGHT_COLOURS = re.findall(r"--p(\d): (#\w+)", STYLE.partition("@media")[0])
+PLOT_STYLE = "".join(
+    f".tokenmill-plot {rule} "
+    for rule in (
+        "text { fill: #667085; font: 11px system-ui, sans-serif }",
+        ".middle { text-anchor: middle }",
+        ".end { text-anchor: end }",
+        ".grid { stroke: #e4e2dc }",
+        ".curve { fill: none; stroke-width: 2; stroke-linejoin: round }",
+        *(f".curve.c{n} {{ stroke: {colour} }}" for n, colour in _LIGHT_COLOURS),
+        *(f".dot.c{n} {{ fill: {colour} }}" for n, colour in _LIGHT_COLOURS),
+    )
+)
+"""The style of a plot outside the report. Its rules are scoped, since a notebook may put it into its page."""

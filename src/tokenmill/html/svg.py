@@ -13,13 +13,16 @@ from html import escape
 from typing import Any
 
 from tokenmill.html import units
+from tokenmill.html.stylesheet import PLOT_STYLE
 
-__all__ = ["drawing", "job_graph", "legend", "text", "ticks", "timeline"]
+__all__ = ["drawing", "job_graph", "legend", "plot_file", "text", "ticks", "timeline"]
 
 _MAX_POINTS = 600
 _NUM_COLOURS = 8
 _PLOT_WIDTH = 480.0
 """Drawings up to this width shrink to fit a phone; wider ones scroll."""
+_PLOT_HEIGHT = 260
+_LEGEND_PITCH = 16
 _NODE = 100.0
 _PITCH = 122.0
 _TIME_WIDTH, _TIME_HEIGHT = 1000, 24
@@ -42,9 +45,32 @@ def ticks(low: float, high: float, count: int) -> list[float]:
 def line_plot(x_label: str, y_label: str, lines: Mapping[str, Sequence[Sequence[float]]]) -> str:
     """Line plot with axes, grid and legend; points that are not finite are left out."""
     clean = {label: _downsample(_finite(line)) for label, line in lines.items()}
-    points = [point for line in clean.values() for point in line]
-    if not points:
+    if not any(clean.values()):
         return '<p class="quiet">no points</p>'
+    title = f"{y_label} over {x_label}: {', '.join(clean)}"
+    parts = _plot_parts(x_label, y_label, clean)
+    return drawing(_PLOT_WIDTH, _PLOT_HEIGHT, parts, title) + legend(list(clean))
+
+
+def plot_file(x_label: str, y_label: str, lines: Mapping[str, Sequence[Sequence[float]]]) -> str:
+    """Return a ``line_plot`` as an SVG document with its own style and legend; it needs a finite point."""
+    clean = {label: _downsample(_finite(line)) for label, line in lines.items()}
+    parts = _plot_parts(x_label, y_label, clean)
+    for index, label in enumerate(clean):
+        y = _PLOT_HEIGHT + _LEGEND_PITCH * (index + 0.5)
+        parts.append(f'<path class="curve c{index % _NUM_COLOURS}" d="M74 {y:.1f}h16"/>')
+        parts.append(text(96, y + 4, label, "label"))
+    height = _PLOT_HEIGHT + _LEGEND_PITCH * (len(clean) + 0.5)
+    return (
+        f'<svg xmlns="http://www.w3.org/2000/svg" class="tokenmill-plot" width="{_PLOT_WIDTH:.0f}" '
+        f'height="{height:.0f}" viewBox="0 0 {_PLOT_WIDTH:.0f} {height:.0f}"><style>{PLOT_STYLE}</style>'
+        f'<rect width="100%" height="100%" fill="#ffffff"/>{"".join(parts)}</svg>'
+    )
+
+
+def _plot_parts(x_label: str, y_label: str, clean: Mapping[str, Sequence[Point]]) -> list[str]:
+    """Return the grid, the labels and the curves of a line plot."""
+    points = [point for line in clean.values() for point in line]
     x_ticks = ticks(min(x for x, _ in points), max(x for x, _ in points), 5)
     y_ticks = ticks(min(y for _, y in points), max(y for _, y in points), 5)
     left, right, top, bottom = 74.0, 464.0, 14.0, 216.0
@@ -72,8 +98,7 @@ def line_plot(x_label: str, y_label: str, lines: Mapping[str, Sequence[Sequence[
     parts.extend(
         _curve(index, label, [place(p) for p in line]) for index, (label, line) in enumerate(clean.items())
     )
-    title = f"{y_label} over {x_label}: {', '.join(clean)}"
-    return drawing(_PLOT_WIDTH, 260, parts, title) + legend(list(clean))
+    return parts
 
 
 def _curve(index: int, label: str, points: Sequence[Point]) -> str:

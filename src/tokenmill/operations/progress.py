@@ -1,10 +1,11 @@
-"""Progress of a run on stderr: a live board on a terminal, otherwise one line per change."""
+"""Progress of a run on stderr: a live board on a terminal or in a notebook, otherwise one line per change."""
 
 import contextlib
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.html.units import size
@@ -35,16 +36,30 @@ class Display(Protocol):
 
 @contextlib.contextmanager
 def progress(*, silent: bool = False) -> Iterator[Display]:
-    """Display for a run: a board on a terminal, otherwise lines, or nothing if ``silent``."""
+    """Display for a run: a board on a terminal or in a notebook, otherwise lines, or nothing if ``silent``."""
     if silent:
         yield NoDisplay()
-    elif sys.stderr.isatty():
+    elif display := _find_notebook_display():
+        from tokenmill.operations.terminal import NotebookBoard
+
+        yield NotebookBoard(display)
+    elif sys.stderr.isatty() and threading.current_thread() is threading.main_thread():
+        # The board takes over both streams of the process, which a thread must leave to its caller.
         from tokenmill.operations.terminal import live_board  # rich takes a tenth of a second
 
         with live_board() as shown:
             yield shown
     else:
         yield _Lines()
+
+
+def _find_notebook_display() -> Callable[..., Any] | None:
+    """Return IPython's function ``display`` if this process is a Jupyter kernel."""
+    ipython = sys.modules.get("IPython")
+    if ipython is None or not hasattr(ipython.get_ipython(), "kernel"):
+        return None
+    display: Callable[..., Any] = sys.modules["IPython.display"].display
+    return display
 
 
 def verify_progress(*, silent: bool = False) -> Callable[[Verification], None]:

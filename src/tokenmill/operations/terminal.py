@@ -4,8 +4,10 @@ Separate from ``progress`` and ``tables``, which every command imports: rich tak
 """
 
 import contextlib
+import io
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
 from rich.console import Console, Group
 from rich.live import Live
@@ -21,6 +23,7 @@ from tokenmill.operations.watch import JobView
 __all__: list[str] = []
 
 _MIN_BAR_WIDTH, _MAX_BAR_WIDTH, _TEXT_WIDTH = 8, 30, 80
+_NOTEBOOK_WIDTH = 100
 _QUIET = ("complete", "waiting")
 """States in which a job's counters and messages are not shown."""
 COLOURS = {"complete": "green", "failed": "red", "cancelled": "red", "stopped": "red", "running": "blue"}
@@ -62,6 +65,34 @@ class Board:
     def show(self, views: Sequence[JobView], queue: Mapping[str, str]) -> None:
         """Show the views; ``queue`` describes pending tasks by job name."""
         self._live.update(board(views, queue, self._live.console.width), refresh=True)
+
+
+class NotebookBoard:
+    """The board as one output of a notebook's cell, which ``display``, IPython's function, updates."""
+
+    wants_views = True
+
+    def __init__(self, display: Callable[..., Any]) -> None:
+        self._display = display
+        self._handle: Any = None
+
+    def tick(self, statuses: Sequence[JobStatus], views: Sequence[JobView] | None) -> None:
+        """Show the jobs if a watcher has polled again."""
+        if views is not None:
+            self.show(views, {})
+
+    def show(self, views: Sequence[JobView], queue: Mapping[str, str]) -> None:
+        """Show the views; ``queue`` describes pending tasks by job name."""
+        console = Console(file=io.StringIO(), record=True, force_jupyter=False, width=_NOTEBOOK_WIDTH)
+        console.print(board(views, queue, _NOTEBOOK_WIDTH))
+        forms = {
+            "text/plain": console.export_text(clear=False),
+            "text/html": console.export_html(inline_styles=True, code_format="<pre>{code}</pre>"),
+        }
+        if self._handle is None:
+            self._handle = self._display(forms, raw=True, display_id=True)
+        else:
+            self._handle.update(forms, raw=True)
 
 
 def board(views: Sequence[JobView], queue: Mapping[str, str], width: int = 120) -> Group:

@@ -14,7 +14,7 @@ import pytest
 import torch
 from fastapi.testclient import TestClient
 
-from tokenmill.cli.generate import ModelLoadOptions
+from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.batching import TextRequest

@@ -18,6 +18,7 @@ from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.backends.gpus import GpuIds, GpuPool
+from tokenmill.executors.backends.main_module import start_process
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.ledger import JobFolder
@@ -145,7 +146,7 @@ def start_tasks(launch: Launch, gpus: GpuPool | None = None) -> list[BaseProcess
             args=(launch.folder.url, place, output, os.getpid(), ids),
             name=f"{launch.folder.job.name}-{index}",
         )
-        process.start()
+        start_process(process)
         gpus.reserve(ids, launch, process.is_alive)
         started.append(process)
     return started

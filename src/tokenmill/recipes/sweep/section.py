@@ -5,13 +5,10 @@ whatever passes overrides on passes a sweep on too.
 """
 
 import hashlib
-import json
 import math
-import numbers
-import os
 import re
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
@@ -141,7 +138,9 @@ def overrides_of_mapping(sweep: Mapping[str, Any]) -> list[str]:
     Raises:
         ConfigError: a value is of a type that a recipe cannot hold.
     """
-    return [f"{_SECTION}.{key}={_dump(value, f'{_SECTION}: {key}')}" for key, value in sweep.items()]
+    return [
+        f"{_SECTION}.{key}={config.format_value(value, f'{_SECTION}: {key}')}" for key, value in sweep.items()
+    ]
 
 
 def read_section(
@@ -195,23 +194,6 @@ def _split(text: str, where: str) -> list[str]:
     return [item.strip() for item in items]
 
 
-def _dump(value: Any, where: str) -> str:
-    """Return YAML on one line that the value of an override parses back to the same value."""
-    if value is None or isinstance(value, bool | str | os.PathLike):
-        return json.dumps(value, ensure_ascii=False, default=os.fspath)
-    if isinstance(value, numbers.Integral):
-        return str(int(value))
-    if isinstance(value, numbers.Real):
-        return repr(float(value)).replace("inf", ".inf").replace("nan", ".nan")
-    if isinstance(value, Mapping):
-        pairs = (f"{_dump(key, where)}: {_dump(item, where)}" for key, item in value.items())
-        return f"{{{', '.join(pairs)}}}"
-    if isinstance(value, Iterable):
-        return f"[{', '.join(_dump(item, where) for item in value)}]"
-    expected = "numbers, texts, lists or mappings"
-    raise ConfigError("a recipe cannot hold this value", where=where, expected=expected, got=repr(value))
-
-
 def _with_overrides(values: config.Values, overrides: Sequence[str]) -> tuple[dict[str, Any], Place]:
     """Return the section with its overrides applied, and its place.
 
@@ -257,7 +239,7 @@ def _read_axis(key: str, values: Any, place: Place) -> Axis:
             "a sweep needs two values or more",
             where=where,
             expected=f"--sweep {key}=A,B or, in a file, {key}: [A, B]",
-            got=_dump(values, where),
+            got=config.format_value(values, where),
             fix=f"separate the values by commas, without brackets around them; for one: --set {key}=VALUE",
         )
     labelled = values.items() if isinstance(values, Mapping) else [(None, value) for value in values]
@@ -271,7 +253,7 @@ def _read_axis(key: str, values: Any, place: Place) -> Axis:
 
 
 def _build_choice(key: str, label: object, value: Any, where: str) -> Choice:
-    override = f"{key}={_dump(value, where)}"
+    override = f"{key}={config.format_value(value, where)}"
     if label is None:
         return Choice(override=override, label=_label(key, value), shown=_show(value))
     if not _LABEL.fullmatch(str(label)):
@@ -297,12 +279,16 @@ def _label(key: str, value: Any) -> str:
         return f"{word}{value}"
     if isinstance(value, str) and _LABEL.fullmatch(value):
         return value
-    return f"{word}_{short_hash(_dump(value, key))}"
+    return f"{word}_{short_hash(config.format_value(value, key))}"
 
 
 def _show(value: Any) -> str:
     """Return a value as it would be typed after ``--sweep``."""
-    return value if isinstance(value, str) and value and "," not in value else _dump(value, _SECTION)
+    return (
+        value
+        if isinstance(value, str) and value and "," not in value
+        else config.format_value(value, _SECTION)
+    )
 
 
 def _check_size(axes: Sequence[Axis], options: SweepOptions, place: Place) -> None:

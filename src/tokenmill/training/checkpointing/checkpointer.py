@@ -8,7 +8,6 @@ progress/
 """
 
 import functools
-import json
 import logging
 import math
 import secrets
@@ -20,7 +19,14 @@ import torch
 
 from tokenmill import __version__, checkpoint, storage
 from tokenmill.checkpoint import Checkpoint, State
-from tokenmill.checkpoint_index import CONTEXT_KEY, has_index, record_newest, storage_errors
+from tokenmill.checkpoint_index import (
+    CONTEXT_KEY,
+    has_index,
+    metrics_files,
+    read_metrics,
+    record_newest,
+    storage_errors,
+)
 from tokenmill.errors import FormatError, IdentityError, StorageError
 from tokenmill.executors.job import Task
 from tokenmill.models.transformer_config import TransformerConfig
@@ -242,9 +248,7 @@ class Checkpointer:
     def _resume(self, opened: Checkpoint | None, held: Sequence[LocalTensor]) -> State | None:
         if self._everyone.rank == 0:
             done = opened.state.step if opened else 0
-            self._stale_metrics = {
-                step: url for step, url in _metrics_files(self._url).items() if step > done
-            }
+            self._stale_metrics = {step: url for step, url in metrics_files(self._url).items() if step > done}
         if opened is None:
             self._recovery.settle(0)
             return None
@@ -342,26 +346,6 @@ class Checkpointer:
             if other != step:
                 storage.remove(url)
         self._stale_metrics = {}
-
-
-def _metrics_files(url: str) -> dict[int, str]:
-    folder = storage.join(url, "metrics")
-    files = {int(name.split(".")[0]): storage.join(folder, name) for name in storage.list_names(folder)}
-    return dict(sorted(files.items()))
-
-
-def read_metrics(url: str, *, last_step: float = math.inf) -> list[dict[str, Any]]:
-    """The metrics records in a run's checkpoint folder, up to the checkpoint of a step, oldest first."""
-    with storage_errors(url, "read the metrics of"):
-        parts = {
-            step: storage.read_bytes(file) for step, file in _metrics_files(url).items() if step <= last_step
-        }
-    records: list[dict[str, Any]] = []
-    covered = -1  # the file of a rank that was cut off may overlap with those of its successor
-    for step, part in parts.items():
-        records += [record for line in part.splitlines() if (record := json.loads(line))["step"] > covered]
-        covered = step
-    return records
 
 
 def _differences(name: str, ours: Any, theirs: Any) -> dict[str, tuple[Any, Any]]:

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tokenmill.api.driving import with_secrets
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
-from tokenmill.cli.run import with_secrets
 from tokenmill.errors import ConfigError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.slurm.script import exported, setup_lines

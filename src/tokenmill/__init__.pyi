@@ -1,0 +1,25 @@
+from tokenmill.api.documents import read_documents
+from tokenmill.api.evaluating import evaluate
+from tokenmill.api.evaluation_run import Evaluation
+from tokenmill.api.model import Model, load_model
+from tokenmill.api.plan_view import RunPlan
+from tokenmill.api.running import plan, run
+from tokenmill.api.runs import Run, open_run
+from tokenmill.data.document import Document
+from tokenmill.errors import TokenmillError
+
+__all__ = [
+    "Document",
+    "Evaluation",
+    "Model",
+    "Run",
+    "RunPlan",
+    "TokenmillError",
+    "evaluate",
+    "load_model",
+    "open_run",
+    "plan",
+    "read_documents",
+    "run",
+]
+__version__: str

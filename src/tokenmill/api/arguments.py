@@ -1,0 +1,88 @@
+"""Checks of the arguments that Python passes, which on the command line its parser makes."""
+
+import dataclasses
+import os
+import typing
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, TypeVar
+
+from tokenmill import config
+from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
+
+__all__: list[str] = []
+
+T = TypeVar("T")
+PathLike = str | os.PathLike[str]
+Overrides = Mapping[str, Any] | Sequence[str]
+"""Values by their dotted keys, or texts ``KEY=VALUE`` as for ``--set``."""
+
+
+def path_text(path: object, where: str) -> str:
+    """Return a path, a URL or a run as text, with ``~`` expanded as a shell would.
+
+    Raises:
+        ConfigError: it is none of these, or is empty.
+    """
+    text = os.fspath(path) if isinstance(path, str | os.PathLike) else None
+    if not text or not isinstance(text, str):
+        raise ConfigError("not a path", where=where, expected="a text, a Path or a Run", got=f"{path!r:.100}")
+    return os.path.expanduser(text)
+
+
+def override_texts(overrides: Overrides | None) -> list[str]:
+    """Return overrides in the form of ``--set``.
+
+    >>> override_texts({"inputs.documents": "1e3", "jobs.train.config+": {"seed": 1, "betas": (0.9, 0.95)}})
+    ['inputs.documents="1e3"', 'jobs.train.config+={"seed": 1, "betas": [0.9, 0.95]}']
+
+    Raises:
+        ConfigError: they are neither a mapping with dotted keys nor a list of texts.
+    """
+    if overrides is None:
+        return []
+    if not isinstance(overrides, Mapping | list | tuple) or not all(
+        isinstance(each, str) for each in overrides
+    ):
+        expected = '{"jobs.train.config.seed": 1} or ["jobs.train.config.seed=1"]'
+        raise ConfigError("not overrides", where="overrides", expected=expected, got=f"{overrides!r:.100}")
+    if not isinstance(overrides, Mapping):
+        return list(overrides)
+    if wrong := [key for key in overrides if "=" in key]:
+        raise ConfigError("a key has a value in it", where="overrides", expected="KEY.KEY", got=wrong[0])
+    return [f"{key}={config.format_value(value, f'overrides: {key}')}" for key, value in overrides.items()]
+
+
+def check_keywords(given: Collection[str], keywords: type[Any], where: str) -> None:
+    """Raise ConfigError for a keyword that is no key of the ``TypedDict`` class ``keywords``."""
+    for name in given:
+        if name not in keywords.__annotations__:
+            raise config.unknown("option", name, keywords.__annotations__, where)
+
+
+def build_options(cls: type[T], given: Mapping[str, Any], where: str) -> T:
+    """Build a dataclass of options from those keywords that are its fields; one text stands for a list.
+
+    Raises:
+        ConfigError: a value has the wrong type, or is outside the range of its flag.
+    """
+    values = {}
+    for item in dataclasses.fields(typing.cast("Any", cls)):
+        if item.name not in given:
+            continue
+        hint, flag = typing.get_args(item.type)
+        value = _plain(given[item.name])
+        is_list = list[str] in typing.get_args(hint)
+        values[item.name] = [value] if is_list and isinstance(value, str) else value
+        if isinstance(value, int | float):
+            check_range({item.name: value}, at_least=flag.min, at_most=flag.max)
+    return config.build(cls, values, where)
+
+
+def _plain(value: Any) -> Any:
+    """Return a value with texts for its paths, lists for its tuples, and Python's numbers for NumPy's."""
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if isinstance(value, list | tuple):
+        return [_plain(item) for item in value]
+    return value.tolist() if hasattr(value, "tolist") else value

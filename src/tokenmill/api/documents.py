@@ -1,0 +1,68 @@
+"""``tokenmill.read_documents``."""
+
+import sys
+import warnings
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from tokenmill import config
+from tokenmill.api.arguments import PathLike, path_text
+from tokenmill.data import readers
+from tokenmill.data.document import Document
+from tokenmill.errors import InputError
+from tokenmill.executors.graph import source_of
+from tokenmill.executors.inputs.finder import InputFinder
+from tokenmill.executors.job import Piece, Recipe
+from tokenmill.executors.ledger import input_files
+from tokenmill.executors.plan import cut
+
+__all__ = ["read_documents"]
+
+_WHERE = "tokenmill.read_documents"
+_INPUT = "documents"
+
+
+def read_documents(paths: PathLike | Sequence[PathLike], **reader: Any) -> Iterator[Document]:
+    """Return an iterator over the documents at a path, or at several, as a job would read them.
+
+    Records that are broken or passed over are counted in one warning after the last document.
+
+    Args:
+        paths: a file in any input format, a folder, a glob, a URL, or ``RUN:job.port``.
+        reader: the fields of ``ReaderConfig``, such as ``text_key="content"`` or ``on_broken="stop"``.
+
+    Raises:
+        ConfigError: an option is unknown or wrong.
+        InputError: nothing is there; during the iteration, a file has no known format or lacks the text.
+        FormatError: during the iteration, more is broken than the options allow.
+    """
+    options = config.build(readers.ReaderConfig, reader, _WHERE)
+    texts = [path_text(path, _WHERE) for path in (paths if isinstance(paths, list | tuple) else [paths])]
+    finder = InputFinder(is_needed=True, place=config.Place(_WHERE))
+    urls = finder.urls(_INPUT, texts)
+    source = source_of(Recipe(name="read", inputs={_INPUT: urls}, jobs=(), results=finder.results), _INPUT)
+    assert source is not None, "the finder refuses an empty list"
+    parts = cut(input_files(source, _INPUT), sys.maxsize, split_files=False)
+    return _read([piece for part in parts for piece in part], options)
+
+
+def _read(pieces: Sequence[Piece], options: readers.ReaderConfig) -> Iterator[Document]:
+    problems: list[str] = []
+    num_problems = 0
+
+    def note(where: str, what: str) -> None:
+        nonlocal num_problems
+        num_problems += 1
+        problems[:] = problems or [f"{where}: {what}"]
+
+    try:
+        yield from readers.read_documents(
+            pieces, options, readers.Account(on_broken=note, on_passed_over=note)
+        )
+    except InputError as error:
+        error.fill("--set jobs.JOB.config.reader.", "pass ")
+        raise
+    if problems:
+        warnings.warn(
+            f"records that were not read: {num_problems:,}; the first is {problems[0]}", stacklevel=2
+        )

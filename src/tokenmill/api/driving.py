@@ -1,0 +1,293 @@
+"""The course of a run: load the recipe, make the executor, drive the run, print the results.
+
+``resume`` and ``drive`` share everything after loading. Next comes ``executors.control.driver``.
+"""
+
+import contextlib
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
+from types import FrameType
+from typing import Annotated
+
+import typer
+
+from tokenmill import recipes, storage
+from tokenmill.api.changes import changed_jobs
+from tokenmill.api.estimates import HardwareOption, check_estimates, fit_recipe
+from tokenmill.api.notifications import (
+    Notifier,
+    NotifyOptions,
+    check_targets,
+    save_notify_options,
+    warn_if_detached,
+    warn_of_unsaved_targets,
+)
+from tokenmill.api.options import ControllerOption, DetachOption, Output, is_main_thread, stdout_to_stderr
+from tokenmill.api.placement import PlacementOptions, make_executor, save_placement, site_of
+from tokenmill.api.plan_view import show_plan
+from tokenmill.api.used_weights import print_commits
+from tokenmill.errors import JobError, StorageError
+from tokenmill.executors import secrets, worker
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.user_settings import with_user_secrets
+from tokenmill.executors.backends.torchrun import TorchrunExecutor
+from tokenmill.executors.control.controller import check_kind, hand_over, leave_gate
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.inputs.downloads import download_models
+from tokenmill.executors.inputs.task_limit import describe_task_limits
+from tokenmill.executors.job import Recipe
+from tokenmill.executors.launch import Executor
+from tokenmill.executors.quota.full import full_disk_error
+from tokenmill.executors.quota.intermediates import releases, with_release
+from tokenmill.executors.run_state import JobStatus
+from tokenmill.native.ahead import compile_ahead
+from tokenmill.operations import report as reports
+from tokenmill.operations.planning.budget import print_budget
+from tokenmill.operations.progress import progress
+from tokenmill.operations.results import print_next, print_results, results_of
+from tokenmill.operations.tables import print_views
+from tokenmill.operations.watch import JobView, Watcher, plain
+from tokenmill.recipes.begun import keep_begun_trainings
+
+__all__: list[str] = []
+
+ReleaseOption = Annotated[
+    bool,
+    typer.Option(
+        "--release",
+        help="Store no rejected documents, and remove other intermediate data when its readers are complete.",
+    ),
+]
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunMode:
+    """Options for whether and where the driver runs."""
+
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the plan and stop.")] = False
+    detach: DetachOption = False
+    controller: ControllerOption = "process"
+    hardware: HardwareOption = ""
+    release: ReleaseOption = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecipeRun:
+    """A loaded recipe and the folder of its run."""
+
+    recipe: Recipe
+    run_dir: str
+    file: str = ""
+    """File or name of the recipe, if it has one."""
+    overrides: tuple[str, ...] = ()
+    """The ``--set`` arguments that it was loaded with."""
+    retry_failed: bool = False
+    shows_results: bool = True
+    """Print jobs and results at the end; they are printed after an error in any case."""
+
+
+def load_run(
+    recipe: str, run_dir: str, overrides: Sequence[str], manner: RunMode, output: Output
+) -> RecipeRun:
+    """Load a recipe for a run folder, and print what its overrides change beyond their own keys."""
+    loaded = keep_begun_trainings(recipes.load_recipe(recipe, overrides), run_dir)
+    loaded = releasing(loaded) if manner.release else loaded
+    for line in () if output.quiet or output.json else recipes.replaced_mappings(recipe, overrides):
+        print(line, file=sys.stderr)
+    return RecipeRun(recipe=loaded, file=recipe, run_dir=run_dir, overrides=tuple(overrides))
+
+
+def start_run(
+    run: RecipeRun, manner: RunMode, placement: PlacementOptions, telling: NotifyOptions, output: Output
+) -> None:
+    """Check a loaded recipe against its inputs and its executor, then drive it or show its plan."""
+    run_dir, changes = run.run_dir, changed_jobs(run.recipe, run.run_dir)
+    for line in changes:
+        print(line, file=sys.stderr)
+    executor = make_executor(placement, run_dir, only_look=manner.dry_run)
+    check_kind(manner.controller, executor)
+    loaded, estimates = fit_recipe(run.recipe, run.file, run_dir, manner.hardware, run.overrides)
+    if run.file:  # evaluate has no file, and names the weights itself
+        print_commits(loaded, run_dir, output)
+    if manner.dry_run:
+        check_targets(run_dir, telling, executor, worker.redactor(secrets.known_values(loaded.secrets)))
+        show_plan(output, loaded, run_dir, executor, manner.hardware)
+        return
+    check_estimates(estimates)
+    for name, estimate in estimates.items():
+        if line := estimate.problem or estimate.summary:
+            print(f"{name}: {line}", file=sys.stderr)
+    sys.stderr.writelines(f"{line}\n" for line in describe_task_limits(loaded))
+    if loaded.budget and not (output.quiet or output.json):
+        with stdout_to_stderr():
+            print_budget(asdict(loaded.budget))
+    is_here = not isinstance(executor, SlurmExecutor)
+    if is_here:
+        recipes.check_packages(loaded)
+    download_models(loaded, run_dir)
+    compile_ahead([(job.entry, job.config) for job in loaded.jobs], is_here=is_here)
+    if manner.detach and manner.controller == "process":
+        warn_if_detached(telling, executor)
+    detach = manner.detach or manner.controller != "process"
+    if detach:
+        warn_of_unsaved_targets(telling)
+    work = DriverArguments(
+        recipe=with_secrets(loaded, executor),
+        executor=executor,
+        detach=detach,
+        retry_failed=run.retry_failed,
+        shows_results=run.shows_results,
+    )
+    try:
+        drive_run(work, run_dir, placement, telling, output)
+    except JobError:
+        if changes:  # repeat the hint, which has scrolled away
+            print(changes[-1], file=sys.stderr)
+        raise
+    if detach:
+        leave_run(run_dir, manner.controller, executor)
+
+
+def leave_run(run_dir: str, controller: str, executor: Executor) -> None:
+    """Queue the job that continues a run whose driver has detached."""
+    if controller != "process":
+        if job_id := hand_over(run_dir, controller, executor):
+            print(f"the run continues to its end: its controller is SLURM job {job_id}", file=sys.stderr)
+    elif sentence := leave_gate(run_dir, executor):
+        print(sentence, file=sys.stderr)
+
+
+def releasing(recipe: Recipe) -> Recipe:
+    """Recipe whose intermediate results are released; prints which these are."""
+    recipe = with_release(recipe)
+    ports = ", ".join(f"{job}.{port}" for job, port in releases(recipe.jobs))
+    keep = "; files that a result refers to stay. To keep one: --set 'jobs.JOB.keep=[PORT]'"
+    print(
+        f"released during the run: {ports + keep if ports else 'nothing, all is a result'}", file=sys.stderr
+    )
+    return recipe
+
+
+def with_secrets(recipe: Recipe, executor: Executor) -> Recipe:
+    """Recipe with the site's secret files added; those that exist on this machine are checked.
+
+    Raises:
+        ConfigError: a file is missing, empty, or readable by others, or a variable of the site is a secret.
+    """
+    site = site_of(executor)
+    secrets.check_variables(site.variables, f"site {site.name}")
+    files = secrets.merged(recipe.secrets, site.secrets)
+    if isinstance(executor, SlurmExecutor):  # the tasks of other executors inherit this environment
+        files = with_user_secrets(files, site)
+    secrets.check(files, must_exist=not isinstance(executor, SlurmExecutor))
+    return replace(recipe, secrets=files)
+
+
+@dataclass(frozen=True, kw_only=True)
+class DriverArguments:
+    """Arguments of ``run_recipe``."""
+
+    recipe: Recipe
+    executor: Executor
+    detach: bool
+    retry_failed: bool = False
+    relay: Callable[[], bool] | None = None
+    shows_results: bool = True
+
+
+def drive_run(
+    work: DriverArguments, run_dir: str, placement: PlacementOptions, telling: NotifyOptions, output: Output
+) -> None:
+    """Drive a run with progress on stderr; the report is written even if a job failed."""
+    redactor = worker.redactor(secrets.known_values(work.recipe.secrets))
+    try:
+        with Notifier(run_dir, telling, work.executor, redactor) as notifier:
+            _drive_and_report(work, run_dir, placement, notifier, output)
+    except (StorageError, OSError) as error:
+        if full := full_disk_error(error, run_dir):
+            raise full from error
+        raise
+
+
+def _drive_and_report(
+    work: DriverArguments, run_dir: str, placement: PlacementOptions, notifier: Notifier, output: Output
+) -> None:
+    watcher: Watcher | None = None
+    latest: list[JobStatus] = []
+
+    def on_change(statuses: Sequence[JobStatus]) -> None:
+        nonlocal watcher
+        notifier.follow(statuses)
+        if watcher is None:  # the run folder exists from the first call on
+            save_placement(run_dir, placement)
+            save_notify_options(run_dir, notifier.options)
+            watcher = Watcher(run_dir)
+        latest[:] = statuses
+        views = None
+        if (display.wants_views or notifier.wants_views) and watcher.is_due():
+            views = watcher.poll(statuses)
+            notifier.tick(views)
+        display.tick(statuses, views)
+
+    error: BaseException | None = None
+    ranks = work.executor if isinstance(work.executor, TorchrunExecutor) else contextlib.nullcontext()
+    silent = output.quiet or output.json
+    try:
+        with _interruptible(), ranks, stdout_to_stderr(), progress(silent=silent) as display:
+            run_recipe(
+                work.recipe,
+                run_dir,
+                work.executor,
+                retry_failed=work.retry_failed,
+                detach=work.detach,
+                relay=work.relay,
+                on_change=on_change,
+            )
+            if watcher is not None and display.wants_views:  # a board stays, so it must show the end
+                display.tick(latest, watcher.poll(latest))
+    except BaseException as raised:
+        error = raised
+        raise
+    finally:
+        if watcher is not None and (final := watcher.poll(latest)):
+            notifier.tick(final)
+            page = reports.write_report(run_dir, notifier.redactor)
+            if work.shows_results or error is not None:
+                _show_results(run_dir, final, page, error, output)
+
+
+@contextlib.contextmanager
+def _interruptible() -> Iterator[None]:
+    """Let Ctrl-C and ``cancel`` stop the driver; only the main thread gets signals."""
+    signals = [signal.SIGTERM] + [signal.SIGINT] * (signal.getsignal(signal.SIGINT) != signal.SIG_IGN)
+    old_handlers = {number: signal.signal(number, _on_interrupt) for number in signals if is_main_thread()}
+    try:
+        yield
+    finally:
+        for number, handler in old_handlers.items():
+            signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: it was set in C
+
+
+def _on_interrupt(number: int, frame: FrameType | None) -> None:
+    """Acknowledge Ctrl-C or ``cancel`` at once, since tasks take some seconds to stop."""
+    os.write(2, b"stopping: tasks end, and what they have done stays\n")  # print is not reentrant
+    signal.default_int_handler(number, frame)
+
+
+def _show_results(
+    run_dir: str, views: Sequence[JobView], page: str, error: BaseException | None, output: Output
+) -> None:
+    report = storage.read_json(storage.join(run_dir, "report.json"))
+    value = {"run": run_dir, "report": page, "jobs": [plain(view) for view in views]}
+    value |= {"funnel": report["funnel"], "results": results_of(report)}
+
+    def text() -> None:
+        print_views(views, has_reasons=not isinstance(error, JobError))  # the error has the reasons
+        print_results(report)
+        print(f"\nreport: {page}")
+        print_next(report, run_dir)
+
+    output.show(value, text, quiet=page)

@@ -1,0 +1,276 @@
+"""The evaluation of models: a recipe that has only the section ``benchmarks``, and its table."""
+
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Annotated, Any
+
+import typer
+
+from tokenmill import recipes, storage
+from tokenmill.api.driving import RecipeRun, RunMode, start_run
+from tokenmill.api.evaluation_results import ranked_models
+from tokenmill.api.notifications import NotifyOptions
+from tokenmill.api.options import ControllerOption, DetachOption, Output, SetOption
+from tokenmill.api.placement import PlacementOptions
+from tokenmill.api.used_weights import choose_run_dir, print_origin
+from tokenmill.config import Place, Values, parse_yaml, unknown
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.evaluation.analysis import scorecard
+from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
+from tokenmill.executors.backends.gpus import visible_gpus
+from tokenmill.executors.inputs.model_names import hub_name, path_or_hub
+from tokenmill.executors.inputs.other_runs import results_of
+from tokenmill.executors.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
+from tokenmill.executors.run_state import folders_of
+from tokenmill.models.by_name import fetch_model
+from tokenmill.operations.tables import print_table, print_wrapped
+from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
+from tokenmill.recipes.external_models import is_external
+
+__all__ = ["Evaluation"]
+
+_DEVICES = ("cpu", "cuda")
+
+
+def _option(name: str, text: str, metavar: str = "N") -> Any:
+    return typer.Option(name, metavar=metavar, help=text, show_default=False)
+
+
+@dataclass(frozen=True, kw_only=True)
+class BenchmarkOptions:
+    """Options that are keys of ``BenchmarksConfig``."""
+
+    suite: Annotated[str, _option("--suite", f"{', '.join(SUITES)}. Default: {DEFAULT}.", "NAME")] = ""
+    tasks: Annotated[
+        list[str] | None,
+        _option("--tasks", "Benchmarks of ours, tasks of lm-evaluation-harness, or files of rows.", "A,B"),
+    ] = None
+    skip: Annotated[list[str] | None, _option("--skip", "Benchmarks of the suite to leave out.", "A,B")] = (
+        None
+    )
+    limit: Annotated[int, _option("--limit", "Only the first N items of each benchmark.")] = 0
+    shots: Annotated[int | None, _option("--shots", "Few-shot examples of all benchmarks.")] = None
+    chat: Annotated[
+        bool | None,
+        typer.Option("--chat/--no-chat", help="Apply the chat template; by default as the suite does."),
+    ] = None
+    chat_template_kwargs: Annotated[
+        str, _option("--chat-template-kwargs", 'Of the template, such as {"enable_thinking": false}.', "JSON")
+    ] = ""
+    max_new_tokens: Annotated[int, _option("--max-new-tokens", "Limit of an answer with its reasoning.")] = 0
+    samples: Annotated[int, _option("--samples", "Samples per problem: their mean, and pass@N.")] = 0
+    temperature: Annotated[float | None, _option("--temperature", "Default for samples: 0.6.", "T")] = None
+    allow_code: Annotated[
+        bool, typer.Option("--allow-code", help="Run generated programs, in the sandbox.")
+    ] = False
+    lengths: Annotated[list[str] | None, _option("--lengths", "Context lengths of RULER.", "N,N")] = None
+    context: Annotated[int, _option("--context", "Context length; by default that of the training.")] = 0
+    truncate: Annotated[
+        bool, typer.Option("--truncate", help="Accept a context that is too short for most prompts.")
+    ] = False
+    include: Annotated[
+        list[str] | None, _option("--include", "A folder of further tasks for lm-evaluation-harness.", "DIR")
+    ] = None
+    shards: Annotated[int, _option("--shards", "Shards per model; by default up to 8.")] = 0
+
+    def section(self) -> dict[str, Any]:
+        """The values of the section, without models and resources."""
+        tasks, skip, lengths = (
+            [word.strip() for text in texts or () for word in text.split(",") if word.strip()]
+            for texts in (self.tasks, self.skip, self.lengths)
+        )
+        if wrong := [word for word in lengths if not word.isdecimal()]:
+            raise ConfigError("not a number of tokens", where="--lengths", expected="4096,8192", got=wrong[0])
+        lists = {"tasks": tasks, "skip": skip, "lengths": [int(word) for word in lengths]}
+        lists["include"] = [storage.absolute(folder) for folder in self.include or ()]
+        text = self.chat_template_kwargs
+        variables = parse_yaml(text, "--chat-template-kwargs").mapping if text else None
+        suite = self.suite or ("" if tasks else DEFAULT)
+        return asdict(self) | lists | {"suite": suite, "chat_template_kwargs": variables}
+
+
+@dataclass(frozen=True, kw_only=True)
+class EvaluationRunOptions:
+    """Options of the run that evaluates."""
+
+    tokenizer: Annotated[str, _option("--tokenizer", "Tokenizer of the checkpoints.", "PATH")] = ""
+    device: Annotated[
+        str, _option("--device", "cpu or cuda; by default cuda if this machine or the site has GPUs.", "NAME")
+    ] = ""
+    run_dir: Annotated[str, _option("--run-dir", "Folder of the run. Default: runs/MODEL-SUITE.", "DIR")] = ""
+    overrides: SetOption = None
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Fetch and check, show the plan and stop.")] = (
+        False
+    )
+    detach: DetachOption = False
+    controller: ControllerOption = "process"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Evaluation:
+    """Scores of models; there are none yet if the run was only submitted."""
+
+    run_dir: str
+    """The folder of the run, which has the answer to every item."""
+    rows: list[dict[str, Any]] = field(default_factory=list, repr=False)
+    """A row for each benchmark and model: benchmark, model, metric, value, stderr and num_items."""
+    page: str = ""
+    """The path of the table as HTML."""
+    warnings: tuple[str, ...] = ()
+
+
+def score_models(
+    places: Mapping[str, str],
+    benchmarks: BenchmarkOptions,
+    options: EvaluationRunOptions,
+    placement: PlacementOptions,
+    telling: NotifyOptions,
+    output: Output,
+) -> Evaluation:
+    """Run or continue the evaluation of models, given the place of each by its name; show the scores."""
+    section = benchmarks.section()
+    run_dir = options.run_dir or default_run_dir(places, section)
+    section |= _device(options.device, placement)
+    located = {name: _locate(place, options.tokenizer) for name, place in places.items()}
+    origins = {name: _find_origin(places[name], weights) for name, (weights, _) in located.items()}
+    for name, origin in origins.items():
+        print_origin(origin, output, label=f"weights of {name}")
+    loaded = recipes.recipe_of_values(_recipe(located, section), options.overrides or ())
+    # The other ranks of torchrun already wait in the folder.
+    is_fixed = bool(options.run_dir) or placement.executor == "torchrun"
+    run_dir = choose_run_dir(
+        run_dir, [path for paths in located.values() for path in paths if path], is_fixed=is_fixed
+    )
+    manner = RunMode(dry_run=options.dry_run, detach=options.detach, controller=options.controller)
+    work = RecipeRun(recipe=loaded, run_dir=run_dir, retry_failed=True, shows_results=False)
+    start_run(work, manner, placement, telling, output)
+    return Evaluation(run_dir=run_dir) if options.dry_run else _show(run_dir, origins, output)
+
+
+def name_models(models: Sequence[str]) -> dict[str, str]:
+    """Name -> model as it was typed; a name is the shortest end of its path that no other has.
+
+    >>> list(name_models(["team/small", "a/model.gguf", "b/model.gguf", "mine=runs/x"]))
+    ['small', 'a/model', 'b/model', 'mine']
+    """
+    places: dict[str, str] = {}
+    paths = [hub_name(text).rstrip("/").removesuffix(".gguf").split("/") for text in models]
+    for text, parts in zip(models, paths, strict=True):
+        name, equals, place = text.partition("=")
+        if not equals or "/" in name or storage.exists(storage.absolute(text)):
+            ends = (parts[-count:] for count in range(1, len(parts) + 1))
+            unique = (end for end in ends if sum(other[-len(end) :] == end for other in paths) == 1)
+            name, place = "/".join(next(unique, parts)), text
+        if job_name(name) in map(job_name, places):
+            raise ConfigError(
+                "two models have the same name", where=text, got=name, fix="name them: NAME=MODEL"
+            )
+        places[name] = place
+    return places
+
+
+def default_run_dir(places: Mapping[str, str], section: Mapping[str, Any]) -> str:
+    """Return a folder that is named after the models and the benchmarks."""
+    tasks = [name.rpartition("/")[2] for name in section["tasks"]]
+    words = [*places, *filter(None, [section["suite"]]), *tasks]
+    return f"runs/{'-'.join(map(job_name, words))[:200]}"
+
+
+def _device(device: str, placement: PlacementOptions) -> dict[str, Any]:
+    """Engine options and resources for a device."""
+    if device and device not in _DEVICES:
+        raise unknown("device", device, _DEVICES, "--device")
+    is_cluster = placement.executor == "slurm" and bool(placement.site)
+    site = recipes.load_site(placement.site) if is_cluster else None
+    has_gpus = bool(site.gpu_partition or site.gpu_type if site else visible_gpus())
+    if device == "cuda" and not (site or has_gpus):
+        fix = "--device cpu, or a cluster: --executor slurm --site NAME"
+        raise ConfigError("no GPU is visible on this machine", where="--device cuda", fix=fix)
+    uses_gpu = device == "cuda" or (has_gpus and not device)
+    return {"engine": {"device": device or "auto"}, "resources": {"gpus": int(uses_gpu)}}
+
+
+def _recipe(located: Mapping[str, tuple[str, str]], section: Mapping[str, Any]) -> Values:
+    """Build the recipe, given each model's name and what ``_locate`` returns for it."""
+    inputs, models = {}, {}
+    for name, (checkpoint, own) in located.items():
+        weights, words = f"model-{job_name(name)}", f"tokenizer-{job_name(name)}"
+        inputs[weights] = checkpoint
+        inputs |= {words: own} if own else {}
+        models[name] = {"checkpoint": weights, "tokenizer": words if own else weights}
+    mapping = {"name": "evaluate", "inputs": inputs, "jobs": {}, "benchmarks": {**section, "models": models}}
+    return Values(mapping, Place(COMMAND))
+
+
+def _locate(place: str, tokenizer: str) -> tuple[str, str]:
+    """Recipe inputs of a model and of its tokenizer; the latter is empty if the model brings its own."""
+    run, colon, _ = place.rpartition(":")
+    run = run if colon and _is_run(run) else place
+    if _is_run(run):
+        checkpoint = place if run != place else _last(run, "checkpoint", "tokenmill status " + run)
+        return checkpoint, tokenizer or _last(run, "tokenizer", "name it: --tokenizer PATH")
+    found = fetch_model(path_or_hub(place), place)
+    url = storage.absolute(found)
+    if not storage.list_files(url):
+        raise InputError("no model here", where=place, got="no such file or folder", fix="check the path")
+    refuse_adapter(url, place)
+    if tokenizer or is_external(url) or not storage.exists(storage.join(url, "index.json")):
+        return found, tokenizer
+    beside = storage.join(url.rstrip("/").rpartition("/")[0], "tokenizer")
+    if not storage.list_files(beside):
+        raise InputError("a checkpoint without its tokenizer", where=place, fix="name it: --tokenizer PATH")
+    return found, beside
+
+
+def _find_origin(place: str, weights: str) -> WeightsOrigin:
+    """Return the origin of the recipe input ``weights``, which is a path or ``RUN:job.port``."""
+    run, colon, result = weights.rpartition(":")
+    if not (colon and _is_run(run)):
+        return find_origin(place, storage.absolute(weights))
+    folder = folders_of(storage.absolute(run)).get(result.partition(".")[0])
+    return find_origin(place, folder.url if folder else weights)  # the recipe refuses an unknown job
+
+
+def _is_run(path: str) -> bool:
+    return storage.exists(storage.join(storage.absolute(path), "run.json"))
+
+
+def _last(run: str, port: str, fix: str) -> str:
+    """``RUN:job.port`` of the last complete job of a run that has the port."""
+    results = results_of(folders_of(storage.absolute(run)).values())
+    if not (found := [result for result in results if result.endswith(f".{port}")]):
+        raise InputError(f"the run has no {port}", where=run, expected="a complete job with one", fix=fix)
+    return f"{run}:{found[-1]}"
+
+
+def _show(run_dir: str, origins: Mapping[str, WeightsOrigin], output: Output) -> Evaluation:
+    folder = folders_of(storage.absolute(run_dir))[RANKING_JOB]
+    if (manifest := folder.manifest()) is None:
+        print("submitted; the same command prints the table when the jobs are complete", file=sys.stderr)
+        return Evaluation(run_dir=run_dir)
+    results = ranked_models(run_dir)
+    page = storage.join(run_dir, "scores.html")  # the job's own file has the attempt in its name
+    [written] = [one["path"] for one in manifest["outputs"] if one["name"].endswith(".html")]
+    storage.write_atomic(storage.absolute(page), storage.read_bytes(folder.at(written)))
+    warnings = [f"{name}: {origin.warning}" for name, origin in origins.items() if origin.warning]
+    warnings += scorecard.warnings_of(results, "command")
+
+    def text() -> None:
+        print(f"\n{folder.job.config['title']}: scores in percent, with standard errors\n")
+        print_table(*scorecard.table_of(results))
+        print()
+        for warning in warnings:
+            print_wrapped(f"warning: {warning}")
+        print(f"page: {page}")
+
+    value = {"run": run_dir, "page": page, "rows": scorecard.plain(results)}
+    weights = {name: origin.description for name, origin in origins.items()}
+    output.show(value | {"warnings": warnings, "weights": weights}, text, quiet=page)
+    rows = [
+        {"benchmark": row.benchmark, "model": model, "metric": row.metric}
+        | {"value": score.value, "stderr": score.stderr, "num_items": row.num_items}
+        for row in scorecard.rows_of(results)
+        for model, score in row.scores.items()
+    ]
+    return Evaluation(run_dir=run_dir, rows=rows, page=page, warnings=tuple(warnings))

@@ -1,0 +1,345 @@
+"""``tokenmill.load_model``: a model that takes and returns text."""
+
+import contextlib
+import math
+import signal
+import threading
+import weakref
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from typing import Any, Self, TypedDict, Unpack, overload
+
+import torch
+
+from tokenmill.api.arguments import PathLike, build_options, check_keywords, path_text
+from tokenmill.api.model_options import ModelLoadOptions, TextOptions
+from tokenmill.api.options import is_main_thread, output_of_function
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.evaluation.scoring import encode_choices, windows
+from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
+from tokenmill.inference.api.scores import check_scores, score_between_steps
+from tokenmill.inference.generation.batching import MAX_ROWS, Batcher, SequenceState
+from tokenmill.inference.generation.detokenise import TextStream
+from tokenmill.inference.loading import LoadedModel
+from tokenmill.inference.ranks.lockstep import LeadingBatcher
+from tokenmill.inference.requests import Ids, ScoreRequest
+from tokenmill.tokens.chat.messages import Chat, Message
+from tokenmill.tokens.chat.parsing import reply_parser
+from tokenmill.tokens.prompts import Conversation
+
+__all__ = ["Model", "load_model"]
+
+_CHANGES_SCORES = ("tokenizer", "dtype", "weights")
+"""Options of loading that an evaluation of the stored model would not apply."""
+
+
+class LoadKeywords(TypedDict, total=False):
+    """The fields of ``ModelLoadOptions``."""
+
+    tokenizer: PathLike
+    device: str
+    dtype: str
+    weights: str
+    tp: int
+    compile: bool
+    no_cuda_graphs: bool
+    no_triton: bool
+    cache_tokens: int
+    cache_dtype: str
+    threads: int
+    draft: PathLike
+    draft_tokens: int
+    typical_acceptance: bool
+
+
+class TextKeywords(TypedDict, total=False):
+    """The fields of ``TextOptions``."""
+
+    max_new_tokens: int
+    temperature: float
+    top_k: int
+    top_p: float
+    repetition_penalty: float
+    seed: int
+    stop: str | Sequence[str]
+
+
+class Model:
+    """A model in memory; ``load_model`` makes it. Calls from several threads share its batches.
+
+    Attributes:
+        name: the last part of its path.
+        tokenizer: its tokenizer.
+        engine: its inference engine, whose ``model`` is the torch module.
+    """
+
+    def __init__(
+        self,
+        loaded: LoadedModel,
+        batcher: Batcher,
+        resources: contextlib.ExitStack | None = None,
+        source: tuple[str, ModelLoadOptions] | None = None,
+    ) -> None:
+        self.name = loaded.name
+        self.tokenizer = loaded.tokenizer
+        self.engine = loaded.engine
+        self._loaded = loaded
+        self._batcher = batcher
+        self._place, self._options = source or ("", ModelLoadOptions())
+        self._num_threads = torch.get_num_threads()
+        self._lock = threading.RLock()
+        self._close = weakref.finalize(self, (resources or contextlib.ExitStack()).close)
+
+    def __repr__(self) -> str:
+        return f"Model({self.name!r}, {self.engine.model.config.num_parameters:,} parameters)"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Free the KV cache and end the other ranks; the weights go with the last reference to the model."""
+        with self._lock:
+            self._close()
+
+    @overload
+    def generate(self, prompt: str, **options: Unpack[TextKeywords]) -> str: ...
+
+    @overload
+    def generate(self, prompt: list[str] | tuple[str, ...], **options: Unpack[TextKeywords]) -> list[str]: ...
+
+    def generate(self, prompt: str | Sequence[str], **options: Unpack[TextKeywords]) -> str | list[str]:
+        """Return the continuation of a text, or of each in a list; greedy unless there is a temperature.
+
+        Raises:
+            ConfigError: an option is unknown or out of range.
+            ContextLengthError: a prompt leaves no room for a new token.
+        """
+        answers = self.complete(_texts(prompt, "prompt"), _text_options(options, "Model.generate"))
+        return answers[0][0] if isinstance(prompt, str) else [text for text, _ in answers]
+
+    def stream(self, prompt: str, **options: Unpack[TextKeywords]) -> Iterator[str]:
+        """Yield the continuation of a text in pieces, as they are generated; otherwise as ``generate``."""
+        chosen = _text_options(options, "Model.stream")
+        [text] = _texts([prompt], "prompt")
+        yield from filter(None, self.follow(self.submit(text, chosen), chosen))
+
+    def chat(
+        self,
+        messages: str | Sequence[Mapping[str, Any] | Message],
+        *,
+        tools: Sequence[Mapping[str, Any]] = (),
+        chat_template_kwargs: Mapping[str, Any] | None = None,
+        **options: Unpack[TextKeywords],
+    ) -> Message:
+        """Return the assistant's next message, with ``content``, ``reasoning`` and ``tool_calls``.
+
+        Args:
+            messages: a user's text, or the conversation: mappings as in OpenAI's API, and earlier answers.
+            tools: the functions that the model may call, as in OpenAI's API.
+            chat_template_kwargs: options of the chat template, such as ``{"enable_thinking": False}``.
+            options: as in ``generate``; the defaults are those of the model's ``generation_config.json``.
+
+        Raises:
+            ConfigError: the model has no chat template, or an option is wrong.
+            InputError: a message is malformed, or the conversation is too long.
+        """
+        defaults = read_sampling_defaults(self._loaded.generation_config)
+        chosen = _text_options(options, "Model.chat").with_defaults(defaults)
+        turns = [Message("user", messages)] if isinstance(messages, str) else messages
+        chat = Chat.read(turns, list(tools), chat_template_kwargs, any_role=True)
+        sequence = self.submit(chat, chosen)
+        parser = reply_parser(self.tokenizer, sequence.request.ids, chat.tools)
+        for piece in self.follow(sequence, chosen):
+            parser.add(piece)
+        parser.finish()
+        return parser.reply.message
+
+    @overload
+    def score(self, text: str, *, context: str = "") -> float: ...
+
+    @overload
+    def score(self, text: list[str] | tuple[str, ...], *, context: str = "") -> list[float]: ...
+
+    def score(self, text: str | Sequence[str], *, context: str = "") -> float | list[float]:
+        """Return the log-probability in nats of a text, or of each in a list, after a context.
+
+        Texts are tokenized as the choices of a benchmark are. One that exceeds the model's context length is
+        scored in sliding windows.
+
+        Raises:
+            InputError: a text is empty.
+        """
+        texts = _texts(text, "text")
+        if "" in texts:
+            raise InputError("an empty text has no score", where=f"text {texts.index('')}")
+        pairs = encode_choices(self.tokenizer, _texts([context], "context")[0], texts)
+        scores = [
+            math.fsum(self._score_window(*window) for window in windows(*pair, self.engine.seq_len))
+            for pair in pairs
+        ]
+        return scores[0] if isinstance(text, str) else scores
+
+    def _score_window(self, context: Ids, continuation: Ids) -> float:
+        request = ScoreRequest(context=context, continuations=(continuation,)).fit(self.engine.seq_len)
+        ids = (*request.context, *continuation)
+        with self._working():
+            if isinstance(self._batcher, LeadingBatcher):
+                scores = self._batcher.call(score_between_steps, ids, 0)
+            else:
+                scores = score_between_steps(self._batcher, ids, 0)
+        return math.fsum(score.logprob for score in check_scores(scores)[-len(continuation) :])
+
+    def submit(
+        self, prompt: str | Conversation | Chat, options: TextOptions, name: str = "0"
+    ) -> SequenceState:
+        """Queue a prompt, which errors call ``name``; ``follow`` then generates."""
+        request = options.request(self._loaded, name, prompt)
+        with self._working():
+            return self._batcher.add(request)
+
+    def follow(self, sequence: SequenceState, options: TextOptions) -> Generator[str, None, None]:
+        """Yield the text of a queued sequence in pieces; it is cancelled if the caller stops early."""
+        pieces = stream_text(self._batcher, sequence, self._loaded, options.stop or ())
+        try:
+            while True:
+                with self._working():
+                    piece = next(pieces, None)
+                if piece is None:
+                    return
+                yield piece
+        finally:
+            self._cancel([sequence])
+
+    def complete(self, prompts: Sequence[str | Conversation], options: TextOptions) -> list[tuple[str, str]]:
+        """Return the text and the finish reason for each prompt; they are generated in one batch."""
+        sequences: list[SequenceState] = []
+        try:
+            sequences.extend(self.submit(prompt, options, str(index)) for index, prompt in enumerate(prompts))
+            return [("".join(self.follow(each, options)), each.finish_reason) for each in sequences]
+        finally:
+            self._cancel(sequences)
+
+    def stored_place(self) -> str:
+        """Return the name from which another process loads the same model.
+
+        Raises:
+            ConfigError: an option of loading has changed the model.
+        """
+        for name in _CHANGES_SCORES:
+            if value := getattr(self._options, name):
+                option = (
+                    "tokenizer=…" if name == "tokenizer" else f'overrides={{"benchmarks.engine.{name}": …}}'
+                )
+                raise ConfigError(
+                    "the model in memory differs from the stored one, which jobs would load",
+                    where=self.name,
+                    got=f"{name}={value!r}",
+                    fix=f"pass its path, and {option}",
+                )
+        return self._place
+
+    def _cancel(self, sequences: Sequence[SequenceState]) -> None:
+        with self._lock:
+            for sequence in sequences:
+                if not sequence.finish_reason:
+                    self._batcher.cancel(sequence)
+
+    @contextlib.contextmanager
+    def _working(self) -> Iterator[None]:
+        """Give a block the batcher alone, with the model's number of threads; Ctrl-C comes after it."""
+        with self._lock, deferred_interrupt() as interrupted, _keeping_threads():
+            if not self._close.alive:
+                raise ConfigError("the model is closed", where=self.name, fix="load it again")
+            _set_threads(self._num_threads)
+            yield
+        if interrupted.is_set():
+            signal.raise_signal(signal.SIGINT)
+
+
+def load_model(model: PathLike, *, quiet: bool = False, **options: Unpack[LoadKeywords]) -> Model:
+    """Load a model as ``tokenmill generate`` does.
+
+    Args:
+        model: a run, ``RUN:job.port``, a checkpoint, a Hugging Face folder, a GGUF file, or ``OWNER/NAME`` on
+            the Hub.
+        quiet: do not name the device and the weights.
+        options: the flags of the command, such as ``device="cpu", weights="int8", tp=2``.
+
+    Raises:
+        ConfigError: an option is wrong, or the model does not fit into memory.
+        InputError: there is no model, or no tokenizer.
+        FormatError: a file is damaged, or the model is of a family that is not known.
+    """
+    where = "tokenmill.load_model"
+    check_keywords(options, LoadKeywords, where)
+    chosen = build_options(ModelLoadOptions, options, where)
+    place = path_text(model, where)
+    with _keeping_threads(), contextlib.ExitStack() as stack:
+        opened = stack.enter_context(chosen.open(place, output_of_function(quiet=quiet), max_rows=MAX_ROWS))
+        return Model(*opened, stack.pop_all(), (place, chosen))
+
+
+def stream_text(
+    batcher: Batcher, text: SequenceState, model: LoadedModel, stops: Sequence[str]
+) -> Iterator[str]:
+    """Step the batcher and yield pieces of the text as they are generated; an empty one if a step has none."""
+    stream = TextStream(model.tokenizer, stops)
+    num_streamed = 0
+    while not text.finish_reason or num_streamed < len(text.ids):
+        if num_streamed == len(text.ids):  # steps for other sequences may have extended this one
+            batcher.step()
+        tokens = text.ids[num_streamed:]
+        num_streamed += len(tokens)
+        yield "".join(map(stream.add, tokens))
+    yield stream.finish()
+
+
+@contextlib.contextmanager
+def deferred_interrupt() -> Iterator[threading.Event]:
+    """Let the first Ctrl-C set an event: within a step it would leave the other ranks in a collective."""
+    interrupted = threading.Event()
+    if not is_main_thread() or not callable(signal.getsignal(signal.SIGINT)):
+        yield interrupted
+        return
+
+    def note(*_: object) -> None:
+        interrupted.set()
+        signal.signal(signal.SIGINT, before)
+
+    before = signal.signal(signal.SIGINT, note)
+    try:
+        yield interrupted
+    finally:
+        signal.signal(signal.SIGINT, before)
+
+
+@contextlib.contextmanager
+def _keeping_threads() -> Iterator[None]:
+    """Restore torch's number of threads after a block, since the caller may use torch too."""
+    before = torch.get_num_threads()
+    try:
+        yield
+    finally:
+        _set_threads(before)
+
+
+def _set_threads(count: int) -> None:
+    if torch.get_num_threads() != count:
+        torch.set_num_threads(count)
+
+
+def _text_options(options: Mapping[str, Any], where: str) -> TextOptions:
+    check_keywords(options, TextKeywords, where)
+    return build_options(TextOptions, options, where)
+
+
+def _texts(value: object, where: str) -> list[str]:
+    """Return a text or a list of texts as a list."""
+    items = list(value) if isinstance(value, list | tuple) else [value]
+    for item in items:
+        if not isinstance(item, str):
+            fix = "a conversation goes to chat(messages)" if isinstance(item, Mapping | Message) else ""
+            raise InputError("not a text", where=where, expected="str", got=f"{item!r:.100}", fix=fix)
+    return items

@@ -1,0 +1,76 @@
+"""Options that several functions and commands share."""
+
+import contextlib
+import json
+import sys
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import typer
+
+__all__: list[str] = []
+
+DetachOption = Annotated[
+    bool,
+    typer.Option(
+        "--detach", help="Submit to SLURM and return; a small job behind the queued ones continues the run."
+    ),
+]
+ControllerOption = Annotated[
+    str,
+    typer.Option(
+        "--controller",
+        metavar="KIND",
+        help="Driver on SLURM: this process (process), a job that submits its successor (job), "
+        "or a short job that runs after everything queued has ended (gate).",
+    ),
+]
+SetOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--set", metavar="KEY=VALUE", help="Override a value by dotted path; KEY+={…} merges. Repeatable."
+    ),
+]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Output:
+    """Output options of every command."""
+
+    json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False
+    quiet: Annotated[bool, typer.Option("--quiet", help="Print as little as possible.")] = False
+    debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False
+
+    def show(self, value: Any, table: Callable[[], object], quiet: str = "") -> None:
+        """Print plain values as JSON, or quiet lines, or a table."""
+        if self.json:
+            print(json.dumps(value, indent=1, ensure_ascii=False))
+        elif self.quiet:
+            print(quiet, end="\n" if quiet else "")
+        else:
+            table()
+
+
+@dataclass(frozen=True, kw_only=True)
+class _NoOutput(Output):
+    """Shows no result, since the caller gets it as a value."""
+
+    def show(self, value: Any, table: Callable[[], object], quiet: str = "") -> None:
+        """Do nothing."""
+
+
+def output_of_function(*, quiet: bool) -> Output:
+    """Return the output of a function that Python calls; a quiet one prints only warnings."""
+    return _NoOutput(quiet=True) if quiet else Output()
+
+
+def is_main_thread() -> bool:
+    """Return whether this thread may set signal handlers, and replace the streams of the process."""
+    return threading.current_thread() is threading.main_thread()
+
+
+def stdout_to_stderr() -> contextlib.AbstractContextManager[object]:
+    """Keep stdout free for results; not off the main thread, where it would divert the caller's own lines."""
+    return contextlib.redirect_stdout(sys.stderr) if is_main_thread() else contextlib.nullcontext()

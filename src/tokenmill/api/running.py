@@ -1,0 +1,166 @@
+"""``tokenmill.run`` and ``tokenmill.plan``."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, TypedDict, Unpack
+
+from tokenmill import recipes
+from tokenmill.api.arguments import (
+    Overrides,
+    PathLike,
+    build_options,
+    check_keywords,
+    override_texts,
+    path_text,
+)
+from tokenmill.api.driving import RunMode, load_run, start_run
+from tokenmill.api.notifications import NotifyOptions
+from tokenmill.api.options import output_of_function
+from tokenmill.api.placement import PlacementOptions, make_executor
+from tokenmill.api.plan_view import RunPlan, load_for_plan, show_plan
+from tokenmill.api.runs import Run
+from tokenmill.errors import ConfigError
+from tokenmill.executors.backends.main_module import without_main_module
+from tokenmill.executors.inputs.cache import cached_listings
+from tokenmill.executors.job import Recipe
+
+__all__ = ["plan", "run"]
+
+
+class PlacementKeywords(TypedDict, total=False):
+    """The fields of ``PlacementOptions``."""
+
+    executor: str
+    site: PathLike
+    workers: int
+
+
+class DriverKeywords(PlacementKeywords, total=False):
+    """The options of everything that starts a run."""
+
+    detach: bool
+    controller: str
+    notify: str | Sequence[str]
+    prometheus: PathLike
+
+
+class PlanKeywords(PlacementKeywords, total=False):
+    """The options of ``plan``."""
+
+    hardware: PathLike
+
+
+class RunKeywords(DriverKeywords, PlanKeywords, total=False):
+    """The options of ``run``."""
+
+    release: bool
+
+
+def run(
+    recipe: PathLike,
+    run_dir: PathLike,
+    overrides: Overrides | None = None,
+    *,
+    sweep: Mapping[str, Any] | None = None,
+    quiet: bool = False,
+    **options: Unpack[RunKeywords],
+) -> Run:
+    """Run a recipe, or continue a run, as ``tokenmill run`` does; complete jobs are left as they are.
+
+    Args:
+        recipe: a file, or a name that ``tokenmill recipes`` lists.
+        run_dir: the folder of the run, which gets ``report.html`` even if a job fails.
+        overrides: values by their dotted keys; a key that ends in ``+`` merges a mapping.
+        sweep: the values to try, by their dotted keys.
+        quiet: show neither progress nor results.
+        options: the flags of the command, such as ``executor="slurm", site="mine", detach=True``.
+
+    Raises:
+        ConfigError: the recipe, an override or an option is wrong.
+        InputError: an input is missing or empty.
+        JobError: a job has failed.
+    """
+    where = "tokenmill.run"
+    check_keywords(options, RunKeywords, where)
+    manner = build_options(RunMode, options, where)
+    placement = build_placement(options, where)
+    telling = build_options(NotifyOptions, options, where)
+    output = output_of_function(quiet=quiet)
+    folder = path_text(run_dir, "run_dir")
+    with cached_listings(), without_main_module():
+        work = load_run(path_text(recipe, "recipe"), folder, _texts(overrides, sweep), manner, output)
+        _refuse_main_module(work.recipe, placement)
+        start_run(work, manner, placement, telling, output)
+    return Run(folder)
+
+
+def plan(
+    recipe: PathLike,
+    run_dir: PathLike,
+    overrides: Overrides | None = None,
+    *,
+    sweep: Mapping[str, Any] | None = None,
+    quiet: bool = False,
+    **options: Unpack[PlanKeywords],
+) -> RunPlan:
+    """Check a recipe, and show what ``run`` would do with the same arguments; nothing is written.
+
+    Raises:
+        ConfigError: the recipe, an override or an option is wrong, or a job does not fit its GPUs.
+        InputError: an input is missing or empty.
+    """
+    where = "tokenmill.plan"
+    check_keywords(options, PlanKeywords, where)
+    hardware = build_options(RunMode, options, where).hardware
+    placement = build_options(PlacementOptions, options, where)
+    output = output_of_function(quiet=quiet)
+    folder = path_text(run_dir, "run_dir")
+    with cached_listings():
+        loaded = load_for_plan(
+            path_text(recipe, "recipe"), folder, _texts(overrides, sweep), hardware, output
+        )
+        _refuse_main_module(loaded, placement)
+        return show_plan(output, loaded, folder, make_executor(placement, only_look=True), hardware)
+
+
+def build_placement(options: Mapping[str, Any], where: str) -> PlacementOptions:
+    """Return the placement among a function's keywords.
+
+    Raises:
+        ConfigError: it is torchrun, whose ranks other than 0 must exit where a function would return.
+    """
+    placement = build_options(PlacementOptions, options, where)
+    if placement.executor == "torchrun":
+        fix = "let torchrun start the command: torchrun … -m tokenmill.cli run RECIPE --executor torchrun"
+        raise ConfigError("only the command line runs under torchrun", where=where, fix=fix)
+    return placement
+
+
+def _texts(overrides: Overrides | None, sweep: Mapping[str, Any] | None) -> list[str]:
+    """Return the overrides and the sweep in the form of ``--set``."""
+    if not isinstance(sweep, Mapping | None):
+        expected = '{"jobs.train.config.seed": [0, 1]}'
+        raise ConfigError("not a sweep", where="sweep", expected=expected, got=f"{sweep!r:.100}")
+    return [*override_texts(overrides), *recipes.overrides_of_mapping(sweep or {})]
+
+
+def _refuse_main_module(recipe: Recipe, placement: PlacementOptions) -> None:
+    """Refuse code of the calling script or notebook in a job that another process would run."""
+    for job in recipe.jobs:
+        is_here = placement.executor == "local" and not (job.layout == "gang" and job.resources.tasks > 1)
+        if not is_here and (name := next(_names_in_main([job.entry, job.config]), "")):
+            raise ConfigError(
+                "a job names code of this script or notebook, which other processes cannot import",
+                where=f"job {job.name}",
+                expected="a name in a module",
+                got=name,
+                fix='move it into a file on PYTHONPATH; or pass executor="local", which runs jobs of one '
+                "rank in this process",
+            )
+
+
+def _names_in_main(value: object) -> Iterator[str]:
+    if isinstance(value, str) and value.startswith(("__main__.", "__main__:")):
+        yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _names_in_main(item)

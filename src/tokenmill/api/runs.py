@@ -1,0 +1,167 @@
+"""``tokenmill.open_run``: the state, metrics and outputs of a run, read from its folder."""
+
+import json
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.api.arguments import PathLike, path_text
+from tokenmill.api.placement import redactor_of
+from tokenmill.checkpoint_index import list_steps, read_metrics
+from tokenmill.errors import InputError
+from tokenmill.executors.inputs.other_runs import find_result
+from tokenmill.executors.ledger import JobFolder, input_files
+from tokenmill.executors.quota.marks import released_ports
+from tokenmill.executors.run_state import JobStatus, driver_of, folders_of, read_run, recipe_status
+from tokenmill.executors.sources import Source
+from tokenmill.html.svg import plot_file
+from tokenmill.operations.job_labels import state_of_run
+from tokenmill.operations.report import write_report
+from tokenmill.operations.sweep import summarise_sweep
+from tokenmill.values import unknown
+
+__all__ = ["Plot", "Run", "open_run"]
+
+_LOSSES = ("loss", "heldout_loss")
+
+
+@dataclass(frozen=True)
+class Plot:
+    """Curves as an image, which a notebook shows."""
+
+    svg: str = field(repr=False)
+    """The content of an SVG file."""
+
+    def save(self, path: PathLike) -> None:
+        """Write the SVG file."""
+        storage.write_atomic(storage.absolute(path_text(path, "path")), self.svg.encode())
+
+    def _repr_svg_(self) -> str:
+        return self.svg
+
+
+class Run:
+    """A run, complete or not; every call reads its folder anew. It is accepted wherever a path is.
+
+    Attributes:
+        path: the absolute path or URL of its folder.
+
+    Raises:
+        InputError: the folder is not a run.
+    """
+
+    def __init__(self, path: PathLike) -> None:
+        self.path = storage.absolute(path_text(path, "run_dir"))
+        read_run(self.path)
+
+    def __fspath__(self) -> str:
+        return self.path
+
+    def __str__(self) -> str:
+        return self.path  # so that f"{run}:job.port" names a result
+
+    def __repr__(self) -> str:
+        return f"Run({self.path!r})"
+
+    @property
+    def jobs(self) -> dict[str, JobStatus]:
+        """The state, shards, counters and message of each job, by its name; parents come first."""
+        return {status.name: status for status in recipe_status(self.path)}
+
+    @property
+    def state(self) -> str:
+        """One of waiting, running, complete, failed, cancelled and unfinished, as in ``tokenmill status``."""
+        return state_of_run(self.path, self._states(), driven=driver_of(self.path) is not None)
+
+    @property
+    def ports(self) -> dict[str, list[str]]:
+        """The output ports of each complete job, by its name; released ones are left out."""
+        ports = {}
+        for name, folder in folders_of(self.path).items():
+            if (manifest := folder.manifest()) is not None:
+                written = {output["name"].partition("/")[0] for output in manifest["outputs"]}
+                ports[name] = sorted(written - set(released_ports(folder.url)))
+        return ports
+
+    def outputs(self, job: str, port: str) -> list[str]:
+        """Return the paths of the files that a job has committed to a port.
+
+        Raises:
+            InputError: there is no such job or port, the job is not complete, or the port is released.
+        """
+        result = find_result(f"{self.path}:{job}.{port}", "Run.outputs", _format_outputs_call)
+        return [file.url for file in input_files(Source(folder=result.folder, port=result.port), port)]
+
+    def metrics(self, job: str = "") -> list[dict[str, Any]]:
+        """Return a row for each logged step of a job, or of all trainings; ``pandas.DataFrame`` takes them.
+
+        A row has ``job``, ``step`` and the metrics. A pretraining that is not complete has the rows up to
+        its last checkpoint.
+
+        Raises:
+            ConfigError: there is no such job.
+        """
+        folders = folders_of(self.path, job)
+        return [{"job": name, **row} for name, folder in folders.items() for row in _read_rows(folder)]
+
+    def plot(self, *metrics: str, job: str = "") -> Plot:
+        """Draw metrics over the steps of a job, or of all trainings; by default the losses.
+
+        Raises:
+            ConfigError: there is no such job or metric.
+            InputError: nothing is logged yet.
+        """
+        points: dict[str, dict[str, list[tuple[float, float]]]] = {}
+        for row in self.metrics(job):
+            for name, value in row.items():
+                if "step" in row and isinstance(value, int | float) and math.isfinite(value):
+                    points.setdefault(name, {}).setdefault(row["job"], []).append((row["step"], value))
+        if not points:
+            raise InputError(
+                "no metrics are logged yet",
+                where=f"{self.path}, job {job}" if job else self.path,
+                expected="a training that is complete or has a checkpoint",
+                fix=f"tokenmill status {self.path}",
+            )
+        names = metrics or [name for name in _LOSSES if name in points] or _LOSSES[:1]
+        if missing := [name for name in names if name not in points]:
+            raise unknown("metric", str(missing[0]), points, self.path)
+        lines = {f"{each}: {name}": line for name in names for each, line in points[name].items()}
+        return Plot(plot_file("step", ", ".join(metrics) or "loss", lines))
+
+    def sweep(self) -> list[dict[str, Any]]:
+        """Return the rows of the sweep's table, the best first; none if the run has no sweep."""
+        summary = summarise_sweep(self.path, self._states())
+        return list(summary["rows"]) if summary else []
+
+    def report(self) -> str:
+        """Write ``report.json`` and ``report.html`` anew, and return the path of the page."""
+        return write_report(self.path, redactor_of(self.path))
+
+    def _states(self) -> Mapping[str, str]:
+        return {name: status.state for name, status in self.jobs.items()}
+
+
+def open_run(run_dir: PathLike) -> Run:
+    """Open the folder of a run, which may still be running, or on another machine.
+
+    Raises:
+        InputError: the folder is not a run.
+    """
+    return Run(run_dir)
+
+
+def _format_outputs_call(result: str) -> str:
+    job, _, port = result.rpartition(":")[2].partition(".")
+    return f"outputs({job!r}, {port!r})"
+
+
+def _read_rows(folder: JobFolder) -> list[dict[str, Any]]:
+    """Return the records of a job's port ``metrics``, or those that its checkpoints cover so far."""
+    if (manifest := folder.manifest()) is None:
+        progress = folder.at("progress")
+        return read_metrics(progress, last_step=max(steps)) if (steps := list_steps(progress)) else []
+    urls = [folder.at(one["path"]) for one in manifest["outputs"] if one["name"] == "metrics/metrics.jsonl"]
+    return [json.loads(line) for url in urls for line in storage.read_bytes(url).splitlines()]
