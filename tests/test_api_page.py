@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 PAGE = (Path(__file__).parents[1] / "docs/api.md").read_text("utf-8")
-PROGRAM = "\n".join(re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL))
+# The first block is the notebook, which tests/api/test_notebook.py runs.
+PROGRAM = "\n".join(re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[1:])
 TABLE = re.findall(r"(?m)^\|.*\| `(tokenmill[\w.]+)` \| (.*) \|$", PAGE)
 IMPORTS = re.findall(r"(?m)^from (tokenmill[\w.]+) import (.*)$", PROGRAM)
 

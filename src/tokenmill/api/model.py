@@ -175,14 +175,15 @@ class Model:
         if "" in texts:
             raise InputError("an empty text has no score", where=f"text {texts.index('')}")
         pairs = encode_choices(self.tokenizer, _texts([context], "context")[0], texts)
+        # The last token is read too, though it predicts nothing, so a window is one shorter than the context.
         scores = [
-            math.fsum(self._score_window(*window) for window in windows(*pair, self.engine.seq_len))
+            math.fsum(self._score_window(*window) for window in windows(*pair, self.engine.seq_len - 1))
             for pair in pairs
         ]
         return scores[0] if isinstance(text, str) else scores
 
     def _score_window(self, context: Ids, continuation: Ids) -> float:
-        request = ScoreRequest(context=context, continuations=(continuation,)).fit(self.engine.seq_len)
+        request = ScoreRequest(context=context, continuations=(continuation,)).fit(self.engine.seq_len - 1)
         ids = (*request.context, *continuation)
         with self._working():
             if isinstance(self._batcher, LeadingBatcher):
@@ -284,7 +285,7 @@ def load_model(model: PathLike, *, quiet: bool = False, **options: Unpack[LoadKe
 def stream_text(
     batcher: Batcher, text: SequenceState, model: LoadedModel, stops: Sequence[str]
 ) -> Iterator[str]:
-    """Step the batcher and yield pieces of the text as they are generated; an empty one if a step has none."""
+    """Step the batcher and yield pieces of the text as they are generated; a piece may be empty."""
     stream = TextStream(model.tokenizer, stops)
     num_streamed = 0
     while not text.finish_reason or num_streamed < len(text.ids):

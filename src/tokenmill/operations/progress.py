@@ -36,7 +36,7 @@ class Display(Protocol):
 
 @contextlib.contextmanager
 def progress(*, silent: bool = False) -> Iterator[Display]:
-    """Display for a run: a board on a terminal or in a notebook, otherwise lines, or nothing if ``silent``."""
+    """Display for a run: a board on a terminal or in a notebook, else lines; nothing if ``silent``."""
     if silent:
         yield NoDisplay()
     elif display := _find_notebook_display():

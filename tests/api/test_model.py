@@ -1,0 +1,160 @@
+"""``tokenmill.load_model`` against the commands and against transformers."""
+
+import json
+import shutil
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import torch
+from chat_models import TEMPLATES
+from typer.testing import CliRunner
+
+import tokenmill
+from tokenmill.cli import app
+from tokenmill.errors import ConfigError, ContextLengthError, InputError
+
+PROMPTS = ["The cat", "A", "Once upon a time"]
+
+
+def invoke(*words, typed=None):
+    done = CliRunner().invoke(app, list(map(str, words)), input=typed)
+    assert done.exit_code == 0, done.output
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def folder(trained_model, tmp_path_factory):
+    """A Hugging Face folder with a chat template."""
+    top = tmp_path_factory.mktemp("models")
+    shutil.copytree(Path(trained_model.checkpoint[0].url).parent, top / "step")
+    shutil.copytree(Path(trained_model.tokenizer[0].url).parent, top / "tokenizer")
+    invoke("export", top / "step", top / "chat", "--dtype", "float32")
+    (top / "chat/chat_template.jinja").write_text(TEMPLATES["plain"])
+    return top / "chat"
+
+
+@pytest.fixture(scope="module")
+def model(folder):
+    with tokenmill.load_model(folder, device="cpu", quiet=True) as loaded:
+        yield loaded
+
+
+def test_texts_are_those_of_the_command(folder, model):
+    words = ["--max-new-tokens", 6, "--temperature", 0.8, "--seed", 3, "--device", "cpu", "--json"]
+    printed = [row["text"] for row in json.loads(invoke("generate", folder, *PROMPTS, *words))]
+    assert model.generate(PROMPTS, max_new_tokens=6, temperature=0.8, seed=3) == printed
+    assert model.generate(PROMPTS, max_new_tokens=6, temperature=0.8, seed=4) != printed
+    whole = model.generate("The cat", max_new_tokens=6)
+    assert "".join(model.stream("The cat", max_new_tokens=6)) == whole
+    assert model.generate("The cat", max_new_tokens=6, stop=whole[-2:]) == whole.partition(whole[-2:])[0]
+
+
+def test_a_conversation_is_that_of_the_command(folder, model):
+    messages = [{"role": "user", "content": "Hi"}]
+    first = model.chat("Hi", max_new_tokens=3)
+    second = model.chat([*messages, first, {"role": "user", "content": "Oh"}], max_new_tokens=3)
+    printed = invoke("chat", folder, "--max-new-tokens", 3, "--device", "cpu", typed="Hi\nOh\n")
+    assert printed == f"{first.content}\n{second.content}\n"
+
+
+@pytest.mark.slow
+def test_scores_and_greedy_text_are_those_of_transformers(folder, model):
+    import transformers
+
+    peer = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    begin = model.tokenizer.special.begin
+    context, whole = ([*begin, *model.tokenizer.encode(text)] for text in ("The cat", "The cat sat down"))
+    with torch.no_grad():
+        logprobs = peer(torch.tensor([whole])).logits[0].log_softmax(-1)
+        greedy = peer.generate(torch.tensor([context]), max_new_tokens=5, do_sample=False)[0, len(context) :]
+    expected = sum(logprobs[index - 1, whole[index]].item() for index in range(len(context), len(whole)))
+    assert model.score(" sat down", context="The cat") == pytest.approx(expected, abs=1e-3)
+    assert model.generate("The cat", max_new_tokens=5) == model.tokenizer.decode(greedy.tolist())
+
+
+def test_scores_obey_the_chain_rule_and_cover_long_texts(model):
+    whole, first = model.score(["The cat sat", "The cat"])
+    assert whole == pytest.approx(first + model.score(" sat", context="The cat"), abs=1e-3)
+    long = "The cat sat. " * model.engine.seq_len
+    assert model.score(long) < model.score(long[: len(long) // 2]) < whole
+    assert model.score(" sat", context=long) < 0
+
+
+@pytest.mark.slow
+def test_two_ranks_answer_as_one(folder, model):
+    with tokenmill.load_model(folder, device="cpu", tp=2, quiet=True) as divided:
+        assert divided.generate(PROMPTS, max_new_tokens=4) == model.generate(PROMPTS, max_new_tokens=4)
+        assert divided.score(PROMPTS) == pytest.approx(model.score(PROMPTS), abs=1e-3)
+
+
+def test_threads_share_a_model(model):
+    with ThreadPoolExecutor(3) as pool:
+        texts = list(pool.map(lambda prompt: model.generate(prompt, max_new_tokens=6), PROMPTS))
+    assert texts == [model.generate(prompt, max_new_tokens=6) for prompt in PROMPTS]
+
+
+def test_an_interrupt_or_an_error_leaves_nothing_in_the_batch(model, monkeypatch):
+    batcher, steps = model._batcher, []
+    step = batcher.step
+
+    def interrupted():
+        signal.raise_signal(signal.SIGINT)
+        steps.append(step())
+
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores the signal
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr(batcher, "step", interrupted)
+            with pytest.raises(KeyboardInterrupt):
+                model.generate(PROMPTS)
+    finally:
+        signal.signal(signal.SIGINT, before)
+    assert len(steps) == 1
+    with pytest.raises(ContextLengthError):
+        model.generate(["A", "The cat sat. " * model.engine.seq_len])
+    pieces = model.stream("The cat")
+    next(pieces)
+    pieces.close()
+    assert batcher.num_waiting == batcher.num_growing == 0
+
+
+def test_the_callers_threads_stay_and_a_closed_model_says_so(folder):
+    before = torch.get_num_threads()
+    with tokenmill.load_model(folder, device="cpu", threads=before + 1, dtype="float32", quiet=True) as model:
+        model.score("A")
+        assert torch.get_num_threads() == before
+    with pytest.raises(ConfigError, match="closed"):
+        model.generate("A")
+    with pytest.raises(ConfigError, match=r"benchmarks\.engine\.dtype"):
+        tokenmill.evaluate(model, tasks="piqa")
+
+
+def test_bad_arguments(model):
+    with pytest.raises(ConfigError, match="max_new_tokens"):
+        model.generate("A", max_tokens=3)
+    with pytest.raises(ConfigError, match="out of range"):
+        model.generate("A", max_new_tokens=0)
+    with pytest.raises(InputError, match=r"chat\(messages\)"):
+        model.generate([{"role": "user", "content": "A"}])
+    with pytest.raises(InputError, match="empty text"):
+        model.score(["A", ""])
+    with pytest.raises(InputError, match="without messages"):
+        model.chat([])
+
+
+def test_an_evaluation_picks_the_choices_that_score_prefers(model, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    choices = [" a", " q"]
+    scores = model.score(choices, context="The cat")
+    best = scores.index(max(scores))
+    rows = [{"id": str(n), "query": "The cat", "choices": choices, "gold": best ^ (n == 0)} for n in range(4)]
+    Path("pets.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    found = tokenmill.evaluate(
+        {"mine": model}, tasks=Path("pets.jsonl"), executor="local", device="cpu", quiet=True
+    )
+    row = found.rows[0]
+    assert (row["benchmark"], row["model"], row["value"], row["num_items"]) == ("pets", "mine", 0.75, 4)
+    assert Path(found.page).exists()
+    assert tokenmill.open_run(found.run_dir).state == "complete"

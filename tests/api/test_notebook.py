@@ -1,0 +1,81 @@
+"""docs/first-model.ipynb, in a Jupyter kernel."""
+
+import ast
+import json
+import random
+import re
+import subprocess
+import sys
+import xml.etree.ElementTree as ET
+from pathlib import Path
+
+import pytest
+
+import tokenmill
+
+DOCS = Path(__file__).parents[2] / "docs"
+NOTEBOOK = (DOCS / "first-model.ipynb").read_text("utf-8")
+# In a process of its own, since the client leaves an event loop and sockets behind.
+CLIENT = """
+import nbclient, nbformat
+notebook = nbformat.read("book.ipynb", as_version=4)
+nbclient.execute(notebook, timeout=None, startup_timeout=600)
+nbformat.write(notebook, "book.ipynb")
+"""
+IN_THE_KERNEL = """
+import asyncio
+assert asyncio.get_running_loop()
+again = await asyncio.to_thread(model.generate, "The", max_new_tokens=30, temperature=0.7)
+overrides["jobs.generate.config.max_new_tokens"] = 5
+thread = await asyncio.to_thread(tokenmill.run, "own-model", "runs/mine", overrides, executor="local")
+overrides["jobs.train.config"] = {"seed": 1}
+again, thread.state, tokenmill.run("own-model", "runs/mine", overrides, executor="local").state
+"""
+WORDS = (
+    ("The cat", "The old dog", "The farmer", "A child", "My sister", "The baker"),
+    ("sees", "likes", "finds", "paints", "follows", "remembers"),
+    ("the river", "a red house", "the garden", "a small boat", "the moon", "an apple"),
+    ("today", "in winter", "at night", "again", "every morning", "after dinner"),
+)
+
+
+def code_of(notebook):
+    return [cell for cell in notebook["cells"] if cell["cell_type"] == "code"]
+
+
+def test_the_page_begins_with_the_notebook_of_at_most_ten_lines():
+    code = "\n".join("".join(cell["source"]) for cell in code_of(json.loads(NOTEBOOK)))
+    assert re.search(r"```python\n(.*?)\n```", (DOCS / "api.md").read_text("utf-8"), re.DOTALL)[1] == code
+    assert len(code.splitlines()) <= 10
+
+
+@pytest.mark.slow
+def test_from_a_folder_of_texts_to_a_curve_and_a_sentence(tmp_path):
+    chance = random.Random(0)
+    (tmp_path / "texts").mkdir()
+    for number in range(200):
+        sentences = (" ".join(map(chance.choice, WORDS)) + "." for _ in range(12))
+        (tmp_path / f"texts/{number}.txt").write_text(" ".join(sentences))
+    assert NOTEBOOK.count('minutes\\": 2}') == 1
+    notebook = json.loads(NOTEBOOK.replace('minutes\\": 2}', 'minutes\\": 0.1}'))
+    notebook["cells"].append(notebook["cells"][-1] | {"id": "more", "source": IN_THE_KERNEL})
+    (tmp_path / "book.ipynb").write_text(json.dumps(notebook))
+    done = subprocess.run(
+        [sys.executable, "-c", CLIENT], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    cells = code_of(json.loads((tmp_path / "book.ipynb").read_text()))
+    training, curve, sentence, more = (cell["outputs"] for cell in cells)
+
+    [board] = [output["data"] for output in training if output["output_type"] == "display_data"]
+    states = re.findall(r"(?m)^\w+ +(complete|running|waiting|planned) ", "".join(board["text/plain"]))
+    assert states == ["complete"] * len(tokenmill.open_run(tmp_path / "runs/mine").jobs)
+    assert "report.html" in "".join(line for output in training for line in output.get("text", ()))
+
+    loss = ET.fromstring("".join(curve[-1]["data"]["image/svg+xml"])).find("{*}polyline")
+    heights = [float(point.partition(",")[2]) for point in loss.get("points").split()]
+    assert heights[-1] > heights[0], "the loss falls, and y grows downwards"
+
+    text = ast.literal_eval("".join(sentence[-1]["data"]["text/plain"]))
+    assert re.search(r"\w", text)
+    assert ast.literal_eval("".join(more[-1]["data"]["text/plain"])) == (text, "complete", "complete")

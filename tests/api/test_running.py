@@ -1,0 +1,228 @@
+"""``tokenmill.run``, ``plan``, ``open_run`` and ``read_documents``, on recipes that need no torch."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import xml.etree.ElementTree as ET
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from typer.testing import CliRunner
+
+import tokenmill
+from tokenmill import config
+from tokenmill.api.arguments import override_texts
+from tokenmill.cli import app
+from tokenmill.errors import ConfigError, FormatError, InputError, JobError
+
+RECIPE = """
+name: small
+inputs: {documents: null}
+jobs:
+  clean:
+    entry: tokenmill.data.pipeline.run
+    inputs: {source: documents}
+    config: {blocks: [{kind: regex, pattern: dog}]}
+"""
+CURVE = (
+    "name: curve\njobs:\n  fit: {entry: curve_job.run, config: {rate: 0.5}, resources: {max_attempts: 1}}\n"
+)
+JOB = """
+import json, sys
+from dataclasses import dataclass
+
+streams = []
+
+@dataclass(frozen=True, kw_only=True)
+class Config:
+    rate: float
+
+def run(config: Config, task) -> None:
+    streams.append(sys.stdout)
+    if config.rate < 0:
+        sys.exit(3)
+    with task.output("metrics/metrics.jsonl") as file:
+        for step in (1, 2, 3):
+            row = {"step": step, "loss": config.rate**step, "heldout_loss": 1.0 if step == 3 else None}
+            file.write(json.dumps(row).encode() + b"\\n")
+"""
+TEXTS = {"inputs.documents": Path("texts")}
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    Path("small.yaml").write_text(RECIPE)
+    Path("curve.yaml").write_text(CURVE)
+    Path("curve_job.py").write_text(JOB)
+    Path("texts").mkdir()
+    for animal in ("cat", "dog", "eel"):
+        Path(f"texts/{animal}.txt").write_text(f"A {animal}.")
+    yield
+    sys.modules.pop("curve_job", None)
+
+
+def command(*words):
+    done = CliRunner().invoke(app, [*words, "--json"])
+    assert done.exit_code == 0, done.output
+    return json.loads(done.stdout)
+
+
+def test_a_function_and_its_command_are_one_run(capsys):
+    words = ["small.yaml", "--run-dir", "run", "--set", "inputs.documents=texts", "--executor", "local"]
+    plan = tokenmill.plan("small.yaml", "run", TEXTS, executor="local", quiet=True)
+    assert (capsys.readouterr().out, os.path.exists("run")) == ("", False)
+    planned = command("plan", *words)
+    assert (plan.jobs["clean"].identity, plan.core_hours) == (
+        planned["jobs"][0]["identity"],
+        planned["core_hours"],
+    )
+
+    run = tokenmill.run("small.yaml", Path("run"), TEXTS, executor="local")
+    shown = capsys.readouterr()
+    assert "clean: complete" in shown.err
+    assert f"report: {run}/report.html" in shown.out
+    assert Path("run/report.html").exists()
+    assert run.state == command("status", "run")["state"] == "complete"
+    assert command("run", *words)["jobs"][0]["folder"] == run.jobs["clean"].folder
+
+    assert "documents" in run.ports["clean"]
+    for place in (f"{run}:clean.documents", run.outputs("clean", "documents"), "run/latest/clean/documents"):
+        assert [document.text for document in tokenmill.read_documents(place)] == ["A cat.", "A eel."]
+    with pytest.raises(InputError, match=r"outputs\('clean', 'documents'\)"):
+        run.outputs("clean", "document")
+    with pytest.raises(InputError, match="no metrics"):
+        run.plot()
+
+
+def test_metrics_and_curves_of_a_sweep():
+    sweep = {"jobs.fit.config.rate": np.array([0.5, 0.25]), "metric": "loss"}
+    run = tokenmill.run("curve.yaml", "run", sweep=sweep, executor="local", quiet=True)
+    frame = pd.DataFrame(tokenmill.open_run("run").metrics())
+    last = frame.groupby("job")["loss"].last()
+    assert sorted(last) == [0.25**3, 0.5**3]
+    assert [row["job"] for row in run.sweep() if row["is_best"]] == [last.idxmin()]
+
+    run.plot().save("loss.svg")
+    image = ET.parse("loss.svg").getroot()
+    assert [len(line.get("points").split()) for line in image.findall("{*}polyline")] == [3, 3]
+    assert len(image.findall("{*}circle")) == 2
+    with pytest.raises(ConfigError, match="heldout_loss"):
+        run.plot("heldout")
+
+
+def test_metrics_of_a_training_that_is_not_complete():
+    folder = Path(tokenmill.run("curve.yaml", "run", executor="local", quiet=True).jobs["fit"].folder)
+    (folder / "manifest.json").unlink()
+    for name in ("step-000002/index.json", "metrics/000002.jsonl", "metrics/000004.jsonl"):
+        (folder / "progress" / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / "progress" / name).write_text(json.dumps({"step": 4 if "4" in name else 2}))
+    assert tokenmill.open_run("run").metrics() == [{"job": "fit", "step": 2}]
+
+
+def test_a_thread_leaves_signals_and_streams_alone():
+    before = (sys.stdout, signal.getsignal(signal.SIGTERM))
+    with ThreadPoolExecutor() as pool:
+        run = pool.submit(tokenmill.run, "curve.yaml", "run", executor="local").result()
+    assert run.state == "complete"
+    assert (*sys.modules["curve_job"].streams, signal.getsignal(signal.SIGTERM)) == before
+
+
+def test_a_job_that_exits_raises_a_job_error_and_leaves_a_report():
+    with pytest.raises(JobError, match="fit"):
+        tokenmill.run("curve.yaml", "run", {"jobs.fit.config.rate": -1}, executor="local", quiet=True)
+    assert Path("run/report.html").exists()
+    assert tokenmill.open_run("run").state == "failed"
+
+
+def test_a_script_without_a_main_guard_runs_once():
+    Path("script.py").write_text(
+        "import tokenmill\n"
+        "open('starts', 'a').write('x')\n"
+        "print(tokenmill.run('curve.yaml', 'run', quiet=True).state, __spec__)\n"
+    )
+    done = subprocess.run([sys.executable, "script.py"], capture_output=True, text=True, check=False)
+    assert (done.stdout, Path("starts").read_text()) == ("complete None\n", "x"), done.stderr
+
+
+def test_code_of_the_script_runs_only_in_its_process(monkeypatch):
+    @dataclass(frozen=True, kw_only=True)
+    class Config:
+        rate: float
+
+    def fit(config: Config, task) -> None:
+        task.counters.add("rate", config.rate)
+
+    monkeypatch.setattr(sys.modules["__main__"], "fit", fit, raising=False)
+    overrides = {"jobs.fit.entry": "__main__.fit"}
+    with pytest.raises(ConfigError, match='executor="local"'):
+        tokenmill.run("curve.yaml", "run", overrides)
+    assert not os.path.exists("run")
+    run = tokenmill.run("curve.yaml", "run", overrides, executor="local", quiet=True)
+    assert run.jobs["fit"].counters["rate"] == 0.5
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "1e-3",
+        "no #2",
+        "null",
+        "",
+        'a: "b"\n',
+        "Grüße 🙂",
+        "\x7f\x85\u2028",
+        1e-5,
+        float("inf"),
+        None,
+        {"a": [1, True]},
+    ],
+)
+def test_an_override_keeps_its_value(value):
+    [text] = override_texts({"jobs.a.config.b": value})
+    assert config.parse_override(text) == (("jobs", "a", "config", "b"), value)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"overrides": "jobs.fit.config.rate=1"}, "not overrides"),
+        ({"overrides": {"jobs.fit.config.rate": object()}}, "cannot hold this value"),
+        ({"overrides": {"jobs.fit.config.rat": 1}}, "rate"),
+        ({"sweep": ["a"]}, "not a sweep"),
+        ({"executer": "local"}, "executor"),
+        ({"workers": -1}, "out of range"),
+        ({"workers": "2"}, "workers"),
+        ({"executor": "torchrun"}, "only the command line"),
+        ({"run_dir": None}, "not a path"),
+    ],
+)
+def test_bad_arguments(arguments, message):
+    with pytest.raises(ConfigError, match=message):
+        tokenmill.run("curve.yaml", **{"run_dir": "run", **arguments})
+    assert not os.path.exists("run")
+
+
+def test_nothing_there():
+    with pytest.raises(InputError, match="no run in this folder"):
+        tokenmill.open_run("texts")
+    with pytest.raises(InputError, match="not there"):
+        tokenmill.read_documents("text")
+
+
+def test_broken_records_are_not_lost_in_silence():
+    Path("rows.jsonl").write_text('{"body": "a"}\n{"body": \n{"body": "b"}\n')
+    with pytest.warns(UserWarning, match=r"not read: 1; the first is .*rows\.jsonl"):
+        assert [each.text for each in tokenmill.read_documents("rows.jsonl", text_key="body")] == ["a", "b"]
+    with pytest.raises(FormatError):
+        list(tokenmill.read_documents("rows.jsonl", text_key="body", on_broken="stop"))
+    Path("rows.jsonl").write_text('{"body": "a"}\n')
+    with pytest.raises(tokenmill.TokenmillError, match="pass text_key="):
+        list(tokenmill.read_documents("rows.jsonl"))
