@@ -202,7 +202,9 @@ def parse_override(text: str) -> tuple[Path, Any]:
 def format_value(value: Any, where: str) -> str:
     """Return YAML on one line that the value of an override parses back to the same value."""
     if value is None or isinstance(value, bool | str | os.PathLike):
-        return json.dumps(value, ensure_ascii=False, default=os.fspath)
+        text = json.dumps(value, ensure_ascii=False, default=os.fspath)
+        # JSON allows these characters as they are, but YAML refuses them or reads a line break.
+        return re.sub(r"[\x7f-\x9f\u2028\u2029\ufffe\uffff]", lambda found: f"\\u{ord(found[0]):04x}", text)
     if isinstance(value, numbers.Integral):
         return str(int(value))
     if isinstance(value, numbers.Real):

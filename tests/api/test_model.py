@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from chat_models import TEMPLATES
 from typer.testing import CliRunner
 
 import tokenmill
@@ -16,6 +15,7 @@ from tokenmill.cli import app
 from tokenmill.errors import ConfigError, ContextLengthError, InputError
 
 PROMPTS = ["The cat", "A", "Once upon a time"]
+TEMPLATE = "{% for each in messages %}{{ each.role[0] }}: {{ each.content }}\n{% endfor %}a:"
 
 
 def invoke(*words, typed=None):
@@ -31,7 +31,7 @@ def folder(trained_model, tmp_path_factory):
     shutil.copytree(Path(trained_model.checkpoint[0].url).parent, top / "step")
     shutil.copytree(Path(trained_model.tokenizer[0].url).parent, top / "tokenizer")
     invoke("export", top / "step", top / "chat", "--dtype", "float32")
-    (top / "chat/chat_template.jinja").write_text(TEMPLATES["plain"])
+    (top / "chat/chat_template.jinja").write_text(TEMPLATE)
     return top / "chat"
 
 
@@ -75,7 +75,7 @@ def test_scores_and_greedy_text_are_those_of_transformers(folder, model):
 
 
 def test_scores_obey_the_chain_rule_and_cover_long_texts(model):
-    whole, first = model.score(["The cat sat", "The cat"])
+    whole, first = model.score([" cat sat", " cat"], context="The")
     assert whole == pytest.approx(first + model.score(" sat", context="The cat"), abs=1e-3)
     long = "The cat sat. " * model.engine.seq_len
     assert model.score(long) < model.score(long[: len(long) // 2]) < whole
@@ -149,7 +149,10 @@ def test_an_evaluation_picks_the_choices_that_score_prefers(model, tmp_path, mon
     choices = [" a", " q"]
     scores = model.score(choices, context="The cat")
     best = scores.index(max(scores))
-    rows = [{"id": str(n), "query": "The cat", "choices": choices, "gold": best ^ (n == 0)} for n in range(4)]
+    rows = [
+        {"task": "pets", "id": str(n), "query": "The cat", "choices": choices, "gold": best ^ (n == 0)}
+        for n in range(4)
+    ]
     Path("pets.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     found = tokenmill.evaluate(
         {"mine": model}, tasks=Path("pets.jsonl"), executor="local", device="cpu", quiet=True

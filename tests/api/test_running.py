@@ -47,6 +47,7 @@ def run(config: Config, task) -> None:
     streams.append(sys.stdout)
     if config.rate < 0:
         sys.exit(3)
+    assert config.rate, "no rate"
     with task.output("metrics/metrics.jsonl") as file:
         for step in (1, 2, 3):
             row = {"step": step, "loss": config.rate**step, "heldout_loss": 1.0 if step == 3 else None}
@@ -65,8 +66,6 @@ def here(tmp_path, monkeypatch):
     Path("texts").mkdir()
     for animal in ("cat", "dog", "eel"):
         Path(f"texts/{animal}.txt").write_text(f"A {animal}.")
-    yield
-    sys.modules.pop("curve_job", None)
 
 
 def command(*words):
@@ -132,14 +131,17 @@ def test_a_thread_leaves_signals_and_streams_alone():
     with ThreadPoolExecutor() as pool:
         run = pool.submit(tokenmill.run, "curve.yaml", "run", executor="local").result()
     assert run.state == "complete"
-    assert (*sys.modules["curve_job"].streams, signal.getsignal(signal.SIGTERM)) == before
+    assert (sys.modules["curve_job"].streams[-1], signal.getsignal(signal.SIGTERM)) == before
 
 
-def test_a_job_that_exits_raises_a_job_error_and_leaves_a_report():
-    with pytest.raises(JobError, match="fit"):
-        tokenmill.run("curve.yaml", "run", {"jobs.fit.config.rate": -1}, executor="local", quiet=True)
+@pytest.mark.parametrize(
+    ("rate", "message", "state"), [(0, "no rate", "failed"), (-1, r"curve_job\.py line 14", "unfinished")]
+)
+def test_a_job_that_fails_or_exits_raises_a_job_error_and_leaves_a_report(rate, message, state):
+    with pytest.raises(JobError, match=message):
+        tokenmill.run("curve.yaml", "run", {"jobs.fit.config.rate": rate}, executor="local", quiet=True)
     assert Path("run/report.html").exists()
-    assert tokenmill.open_run("run").state == "failed"
+    assert tokenmill.open_run("run").state == state
 
 
 def test_a_script_without_a_main_guard_runs_once():

@@ -22,10 +22,8 @@ from tokenmill.api.evaluation_run import (
 )
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import output_of_function
-from tokenmill.api.running import DriverKeywords, build_placement
+from tokenmill.api.running import DriverKeywords, build_placement, called_from_python
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.main_module import without_main_module
-from tokenmill.executors.inputs.cache import cached_listings
 
 if TYPE_CHECKING:  # it imports torch, which a login host need not load
     from tokenmill.api.model import Model
@@ -89,7 +87,7 @@ def evaluate(
         given["chat_template_kwargs"] = json.dumps(dict(given["chat_template_kwargs"]))
     if isinstance(given.get("lengths"), list | tuple):
         given["lengths"] = [str(length) for length in given["lengths"]]
-    with cached_listings(), without_main_module():
+    with called_from_python(_WHERE):
         return score_models(
             name_models(_model_texts(models)),
             build_options(BenchmarkOptions, given, _WHERE),

@@ -165,8 +165,8 @@ class Model:
     def score(self, text: str | Sequence[str], *, context: str = "") -> float | list[float]:
         """Return the log-probability in nats of a text, or of each in a list, after a context.
 
-        Texts are tokenized as the choices of a benchmark are. One that exceeds the model's context length is
-        scored in sliding windows.
+        Texts are tokenized as the choices of a benchmark are; without a context they begin a document. One
+        that exceeds the model's context length is scored in sliding windows.
 
         Raises:
             InputError: a text is empty.

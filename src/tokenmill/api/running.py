@@ -1,5 +1,7 @@
 """``tokenmill.run`` and ``tokenmill.plan``."""
 
+import contextlib
+import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypedDict, Unpack
 
@@ -18,7 +20,7 @@ from tokenmill.api.options import output_of_function
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.plan_view import RunPlan, load_for_plan, show_plan
 from tokenmill.api.runs import Run
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.backends.main_module import without_main_module
 from tokenmill.executors.inputs.cache import cached_listings
 from tokenmill.executors.job import Recipe
@@ -86,7 +88,7 @@ def run(
     telling = build_options(NotifyOptions, options, where)
     output = output_of_function(quiet=quiet)
     folder = path_text(run_dir, "run_dir")
-    with cached_listings(), without_main_module():
+    with called_from_python(where):
         work = load_run(path_text(recipe, "recipe"), folder, _texts(overrides, sweep), manner, output)
         _refuse_main_module(work.recipe, placement)
         start_run(work, manner, placement, telling, output)
@@ -114,12 +116,32 @@ def plan(
     placement = build_options(PlacementOptions, options, where)
     output = output_of_function(quiet=quiet)
     folder = path_text(run_dir, "run_dir")
-    with cached_listings():
+    with called_from_python(where):
         loaded = load_for_plan(
             path_text(recipe, "recipe"), folder, _texts(overrides, sweep), hardware, output
         )
         _refuse_main_module(loaded, placement)
         return show_plan(output, loaded, folder, make_executor(placement, only_look=True), hardware)
+
+
+@contextlib.contextmanager
+def called_from_python(where: str) -> Iterator[None]:
+    """List each input once, keep the caller's script out of workers, and let no job end the caller.
+
+    Raises:
+        JobError: code of the user, which this process has imported or run, has called ``sys.exit``.
+    """
+    try:
+        with cached_listings(), without_main_module():
+            yield
+    except SystemExit as error:
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        raise JobError(
+            f"code of a job has tried to end the process that called {where}",
+            where=f"{frame.filename} line {frame.lineno}",
+            got=f"sys.exit({error.code!r})",
+            fix="return from the job, or raise an exception",
+        ) from error
 
 
 def build_placement(options: Mapping[str, Any], where: str) -> PlacementOptions:
