@@ -336,7 +336,7 @@ def _text_options(options: Mapping[str, Any], where: str) -> TextOptions:
     return build_options(TextOptions, options, where)
 
 
-def _texts(value: object, where: str) -> list[str]:
+def _texts(value: Any, where: str) -> list[str]:
     """Return a text or a list of texts as a list."""
     items = list(value) if isinstance(value, list | tuple) else [value]
     for item in items:

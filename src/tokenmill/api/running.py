@@ -157,9 +157,9 @@ def build_placement(options: Mapping[str, Any], where: str) -> PlacementOptions:
     return placement
 
 
-def _texts(overrides: Overrides | None, sweep: Mapping[str, Any] | None) -> list[str]:
+def _texts(overrides: Overrides | None, sweep: object) -> list[str]:
     """Return the overrides and the sweep in the form of ``--set``."""
-    if not isinstance(sweep, Mapping | None):
+    if sweep is not None and not isinstance(sweep, Mapping):
         expected = '{"jobs.train.config.seed": [0, 1]}'
         raise ConfigError("not a sweep", where="sweep", expected=expected, got=f"{sweep!r:.100}")
     return [*override_texts(overrides), *recipes.overrides_of_mapping(sweep or {})]
