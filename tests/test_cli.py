@@ -227,9 +227,9 @@ def test_plan_without_a_cluster_says_what_it_assumes(world, tmp_path, monkeypatc
         (["--executor", "slrm"], ["unknown executor 'slrm'", "did you mean 'slurm'"]),
         (["--executor", "slurm"], ["the slurm executor needs a site"]),
         (["--executor", "slurm", "--site", "locl_cluster"], ["unknown site", "'local_cluster'"]),
-        (["--executor", "local", "--site", "example"], ["only the slurm executor has a site"]),
-        (["--executor", "local", "--workers", "2"], ["only the processes and mpi executors have workers"]),
-        (["--executor", "local", "--detach"], ["only the slurm executor can be left alone"]),
+        (["--executor", "local", "--site", "example"], ["no option --site", "expected: --executor slurm"]),
+        (["--executor", "local", "--workers", "2"], ["no option --workers", "--executor processes or mpi"]),
+        (["--executor", "local", "--detach"], ["only the slurm executor, or another that queues"]),
         (["--set", "jobs.split.config.least_leters=2"], ["unknown key", "did you mean 'least_letters'"]),
         (["--set", "jobs.split.config.least_letters=viele"], ["expected: a valid integer", "'viele' (str)"]),
         (["--set", "inputs.lines=nirgends"], ["is not there", "nirgends"]),
@@ -298,7 +298,7 @@ def test_interrupt_says_how_to_continue(world, monkeypatch):
     def interrupted(*words: object, **more: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(cli.run, "run_recipe", interrupted)
+    monkeypatch.setattr("tokenmill.api.driving.run_recipe", interrupted)
     result = run()
     assert result.exit_code == 130
     assert "tokenmill resume" in result.stderr

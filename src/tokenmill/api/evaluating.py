@@ -55,6 +55,7 @@ class EvaluateKeywords(DriverKeywords, total=False):
     tokenizer: PathLike
     device: str
     run_dir: PathLike
+    allow_modules: str | Sequence[str]
 
 
 def evaluate(

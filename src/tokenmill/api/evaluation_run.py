@@ -1,5 +1,6 @@
 """The evaluation of models: a recipe that has only the section ``benchmarks``, and its table."""
 
+import json
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -99,10 +100,14 @@ class EvaluationRunOptions:
         str, _option("--device", "cpu or cuda; by default cuda if this machine or the site has GPUs.", "NAME")
     ] = ""
     run_dir: Annotated[str, _option("--run-dir", "Folder of the run. Default: runs/MODEL-SUITE.", "DIR")] = ""
+    allow_modules: Annotated[
+        list[str] | None,
+        _option("--allow-module", "Import this module if a checkpoint names a custom layer in it.", "MODULE"),
+    ] = None
     overrides: SetOption = None
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Fetch and check, show the plan and stop.")] = (
-        False
-    )
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Fetch benchmarks but no weights, show the plan and stop.")
+    ] = False
     detach: DetachOption = False
     controller: ControllerOption = "process"
 
@@ -132,11 +137,16 @@ def score_models(
     section = benchmarks.section()
     run_dir = options.run_dir or default_run_dir(places, section)
     section |= _device(options.device, placement)
-    located = {name: _locate(place, options.tokenizer) for name, place in places.items()}
+    located = {
+        name: _locate(place, options.tokenizer, is_dry_run=options.dry_run) for name, place in places.items()
+    }
     origins = {name: _find_origin(places[name], weights) for name, (weights, _) in located.items()}
     for name, origin in origins.items():
         print_origin(origin, output, label=f"weights of {name}")
-    loaded = recipes.recipe_of_values(_recipe(located, section), options.overrides or ())
+    overrides = [*(options.overrides or ())]
+    if options.allow_modules:  # what one job is allowed, all are
+        overrides.append(f"jobs.{RANKING_JOB}.allow_code={json.dumps(options.allow_modules)}")
+    loaded = recipes.recipe_of_values(_recipe(located, section), overrides)
     # The other ranks of torchrun already wait in the folder.
     is_fixed = bool(options.run_dir) or placement.executor == "torchrun"
     run_dir = choose_run_dir(
@@ -181,8 +191,7 @@ def _device(device: str, placement: PlacementOptions) -> dict[str, Any]:
     """Engine options and resources for a device."""
     if device and device not in _DEVICES:
         raise unknown("device", device, _DEVICES, "--device")
-    is_cluster = placement.executor == "slurm" and bool(placement.site)
-    site = recipes.load_site(placement.site) if is_cluster else None
+    site = recipes.load_site(placement.site) if placement.site else None
     has_gpus = bool(site.gpu_partition or site.gpu_type if site else visible_gpus())
     if device == "cuda" and not (site or has_gpus):
         fix = "--device cpu, or a cluster: --executor slurm --site NAME"
@@ -203,14 +212,14 @@ def _recipe(located: Mapping[str, tuple[str, str]], section: Mapping[str, Any]) 
     return Values(mapping, Place(COMMAND))
 
 
-def _locate(place: str, tokenizer: str) -> tuple[str, str]:
+def _locate(place: str, tokenizer: str, *, is_dry_run: bool) -> tuple[str, str]:
     """Recipe inputs of a model and of its tokenizer; the latter is empty if the model brings its own."""
     run, colon, _ = place.rpartition(":")
     run = run if colon and _is_run(run) else place
     if _is_run(run):
         checkpoint = place if run != place else _last(run, "checkpoint", "tokenmill status " + run)
         return checkpoint, tokenizer or _last(run, "tokenizer", "name it: --tokenizer PATH")
-    found = fetch_model(path_or_hub(place), place)
+    found = fetch_model(path_or_hub(place), place, is_dry_run=is_dry_run)
     url = storage.absolute(found)
     if not storage.list_files(url):
         raise InputError("no model here", where=place, got="no such file or folder", fix="check the path")

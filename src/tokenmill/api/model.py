@@ -49,6 +49,7 @@ class LoadKeywords(TypedDict, total=False):
     draft: PathLike
     draft_tokens: int
     typical_acceptance: bool
+    allow_code: str | Sequence[str]
 
 
 class TextKeywords(TypedDict, total=False):
@@ -266,10 +267,11 @@ def load_model(model: PathLike, *, quiet: bool = False, **options: Unpack[LoadKe
         model: a run, ``RUN:job.port``, a checkpoint, a Hugging Face folder, a GGUF file, or ``OWNER/NAME`` on
             the Hub.
         quiet: do not name the device and the weights.
-        options: the flags of the command, such as ``device="cpu", weights="int8", tp=2``.
+        options: the flags of the command, such as ``device="cpu", weights="int8", tp=2``. ``allow_code``
+            names the modules that a checkpoint may import for its custom layers.
 
     Raises:
-        ConfigError: an option is wrong, or the model does not fit into memory.
+        ConfigError: an option is wrong, the model does not fit into memory, or its code is not allowed.
         InputError: there is no model, or no tokenizer.
         FormatError: a file is damaged, or the model is of a family that is not known.
     """

@@ -22,6 +22,7 @@ from typing import Any
 
 import tokenmill
 from tokenmill import storage, values
+from tokenmill.allowed_code import allow_modules
 from tokenmill.errors import ConfigError, GangError, HangError, StorageError, TokenmillError
 from tokenmill.executors.failures import error_class
 from tokenmill.executors.gangs.gpu_health import check_gpu_health
@@ -70,7 +71,7 @@ class TaskPosition:
     step: int | None = None
     """Number of times a supervisor has restarted the gang in this allocation; None without a supervisor."""
     on_slurm: bool = False
-    """Whether SLURM has started the task, so that another node can take its work."""
+    """Whether SLURM or another scheduler has started the task, so that another node can take its work."""
     world: TaskWorld | None = None
     """The executor's connection between ranks; None: they communicate through files."""
     in_driver: bool = False
@@ -275,7 +276,7 @@ def _exit_on_hang(
     """Record the hang and exit the process: the entry's thread may be stuck in native code."""
     try:
         _write_end(folder, record, task, "error", error)
-        # On SLURM a node may be at fault, which the supervisor or the driver decides.
+        # On a cluster a node may be at fault, which the supervisor or the driver decides.
         if not place.on_slurm and (reason := folder.quarantine_reason(task.shard.index)):
             folder.quarantine(task.shard.index, reason)
     finally:
@@ -327,6 +328,7 @@ def _work_and_commit(
     folder: JobFolder, task: Task, record: Mapping[str, Any], heartbeat: Heartbeat | None
 ) -> str:
     cpu_start = cpu_seconds()
+    allow_modules(task.job.allow_code)
     function, config_type = _load_entry(task.job.entry, f"job {task.job.name}")
     config: Any = values.build(config_type, task.job.config, where=f"job {task.job.name}, config")
     if task.job.layout == "gang":

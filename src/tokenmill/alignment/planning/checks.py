@@ -10,6 +10,7 @@ from tokenmill.models.origins import check_ids, config_at, model_at, naming_job
 from tokenmill.tokens.origins import Vocabulary, check_same, tokenizer_at
 from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY
 from tokenmill.training.optimization.rules import RuleMatcher
+from tokenmill.training.optimization.table import check_optimizer
 
 __all__ = ["check_alignment"]
 
@@ -24,6 +25,8 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
         FormatError: the tokenizer or a file of examples is damaged, or the model can have no adapter.
     """
     warnings = [*_check_lora(config, request), *_check_rules(config, request)]
+    with naming_job(request.job):
+        warnings += check_optimizer(config.optimizer) if isinstance(config, TuningConfig) else ()
     tokenizer = tokenizer_at(request.origins.get("tokenizer"))
     if tokenizer is None:
         return Findings(warnings=tuple(warnings))
@@ -59,7 +62,7 @@ def _check_lora(config: object, request: EstimateRequest) -> tuple[str, ...]:
 
 
 def _check_rules(config: object, request: EstimateRequest) -> list[str]:
-    """Refuse an optimizer rule if it is unclear what it freezes, and return the job's warnings."""
+    """Refuse an optimizer rule that is unclear or applies to nothing, and return the job's warnings."""
     if not isinstance(config, TuningConfig) or config.optimizer.rules == VECTORS_DO_NOT_DECAY:
         return []
     sizes = config_at(request.origins.get("checkpoint"), is_tuned=True)
@@ -67,7 +70,10 @@ def _check_rules(config: object, request: EstimateRequest) -> list[str]:
     if sizes is None or model is None:
         return []
     matcher = RuleMatcher(config.optimizer.rules, sizes, takes_published=True)
-    return matcher.review(has_new_tokens=model.has_new_tokens, prefix=f"jobs.{request.job}.config")
+    warnings = matcher.review(has_new_tokens=model.has_new_tokens, prefix=f"jobs.{request.job}.config")
+    with naming_job(request.job):
+        matcher.check_tuning(has_adapters=config.lora is not None)
+    return warnings
 
 
 def _model_inputs(config: object, request: EstimateRequest) -> list[str]:
