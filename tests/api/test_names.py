@@ -20,9 +20,9 @@ from tokenmill.api.running import RunKeywords
 
 PROGRAM = """
 import sys
-before = set(sys.modules)
+before, standard = set(sys.modules), sys.stdlib_module_names
 import tokenmill
-print(*sorted(name for name in set(sys.modules) - before if name.split(".")[0] not in sys.stdlib_module_names))
+print(*sorted(name for name in sys.modules.keys() - before if name.split(".")[0] not in standard))
 print(*sorted({"asyncio", "dataclasses", "inspect", "json", "logging"} & set(sys.modules) - before))
 sys.modules["torch"] = None
 tokenmill.run, tokenmill.plan, tokenmill.open_run, tokenmill.read_documents, tokenmill.evaluate

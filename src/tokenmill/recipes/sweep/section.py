@@ -181,7 +181,7 @@ def split_by_job(override: str) -> list[str]:
     path, value = config.parse_override(override)
     if path != ("jobs",) or not config.is_merge(override) or not isinstance(value, Mapping):
         return [override]
-    return [f"jobs.{name}+={_dump(job, f'--set {override}')}" for name, job in value.items()]
+    return [f"jobs.{name}+={config.format_value(job, f'--set {override}')}" for name, job in value.items()]
 
 
 def short_hash(text: str) -> str:
