@@ -298,7 +298,7 @@ def test_interrupt_says_how_to_continue(world, monkeypatch):
     def interrupted(*words: object, **more: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(cli.run, "run_recipe", interrupted)
+    monkeypatch.setattr("tokenmill.api.driving.run_recipe", interrupted)
     result = run()
     assert result.exit_code == 130
     assert "tokenmill resume" in result.stderr

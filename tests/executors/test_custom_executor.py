@@ -13,8 +13,8 @@ from entries import make_recipe as make_slow_recipe
 from run_folders import wait_for_workers
 from typer.testing import CliRunner
 
+from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.cli import app
-from tokenmill.cli.placement import PlacementOptions, make_executor
 from tokenmill.errors import ConfigError
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.run_state import recipe_status

@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from tokenmill import storage
+from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.cli.command import Output, RunArgument, command
-from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.hostlist import expand_hostlist
 from tokenmill.executors.backends.slurm.queued import nodes_of_partitions

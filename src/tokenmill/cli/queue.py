@@ -4,7 +4,7 @@ import time
 from collections.abc import Mapping
 
 from tokenmill import storage
-from tokenmill.cli.placement import PlacementOptions, executor_class, load_placement, make_executor
+from tokenmill.api.placement import PlacementOptions, executor_class, load_placement, make_executor
 from tokenmill.executors.backends.capabilities import DescribesQueue
 from tokenmill.executors.launch import Executor, Launch, launches_of
 from tokenmill.executors.run_state import driver_of, folders_of

@@ -6,7 +6,7 @@ import time
 import pytest
 from entries import SUPPORT, make_recipe
 
-from tokenmill.cli.placement import PlacementOptions, save_placement
+from tokenmill.api.placement import PlacementOptions, save_placement
 from tokenmill.errors import IdentityError
 from tokenmill.executors.backends.slurm.controller import controller_names
 from tokenmill.executors.backends.slurm.supervisor.driver_watch import LOST_SECONDS, DriverWatch
