@@ -192,9 +192,8 @@ def naming_job(job: str) -> Iterator[None]:
         yield
     except TokenmillError as error:
         where = f"job {job}: {error.where}"
-        raise type(error)(
-            error.what, where=where, expected=error.expected, got=error.got, fix=error.fix
-        ) from error
+        fix = error.fix.replace("jobs.JOB.", f"jobs.{job}.")
+        raise type(error)(error.what, where=where, expected=error.expected, got=error.got, fix=fix) from error
 
 
 def positions_warning(model: KnownModel, seq_len: int) -> tuple[str, ...]:
