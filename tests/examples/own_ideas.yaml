@@ -19,13 +19,13 @@ jobs:
       model:
         vocab_size: 512
         hidden_size: 96
-        num_layers: 4
+        num_layers: 8
         num_heads: 4
         num_kv_heads: 2
         head_dim: 24
         intermediate_size: 256
         mixer: {kind: own_ideas.layers.ShortConvolution, size: 4}
-        attention_layers: [2]
+        attention_layers: [2, 6]
       optimizer:
         kind: own_ideas.training.Lion
         options: {betas: [0.9, 0.98]}
@@ -37,7 +37,7 @@ jobs:
         warmup_steps: 4
       callbacks:
         - {kind: own_ideas.training.Progress}
-      seq_len: 64
+      seq_len: 128
       batch_size: 8
       microbatch_size: 2
       num_steps: 12
@@ -50,5 +50,5 @@ jobs:
   generate:
     entry: tokenmill.inference.writing.run
     inputs: {checkpoint: train.checkpoint, tokenizer: tokenizer.tokenizer}
-    config: {prompts: [The], max_new_tokens: 16}
+    config: {prompts: [The], max_new_tokens: 16, sampling: {temperature: 0.8, seed: 1}}
     sharding: {mode: whole}
