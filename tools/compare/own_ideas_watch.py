@@ -13,7 +13,7 @@ from torch import Tensor, UntypedStorage
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from tokenmill.training.custom.callbacks import Step
+from tokenmill.training.custom.callbacks import FinishedStep
 
 MAX_HOLD_SECONDS = 240.0
 
@@ -52,7 +52,7 @@ class Measure:
     folder: str
     number: int
 
-    def after_step(self, step: Step, _state: dict[str, Any]) -> None:
+    def after_step(self, step: FinishedStep, _state: dict[str, Any]) -> None:
         """Begin before that step, and end after it."""
         if step.number == self.number - 1:
             _measuring.append(LiveBytes().__enter__())  # type: ignore[no-untyped-call]  # torch's
@@ -69,7 +69,7 @@ class Hold:
     folder: str
     number: int
 
-    def after_step(self, step: Step, _state: dict[str, Any]) -> None:
+    def after_step(self, step: FinishedStep, _state: dict[str, Any]) -> None:
         """Wait, if it is that step."""
         if step.number != self.number or step.rank:
             return
@@ -83,6 +83,6 @@ class Hold:
 class Fail:
     """Raises on rank 1."""
 
-    def after_step(self, step: Step, _state: dict[str, Any]) -> dict[str, float]:
+    def after_step(self, step: FinishedStep, _state: dict[str, Any]) -> dict[str, float]:
         """Divide by zero there."""
         return {"ratio": 1 / (1 - step.rank)}

@@ -159,7 +159,7 @@ class WholeParameter(NamedTuple):
     """The same, followed by the number of the expert if it is one."""
     shape: Shape
     replica: int
-    """Which of the sets of ranks that repeat the same work this one belongs to."""
+    """Number of this rank's set among the sets of ranks that repeat the same work."""
 
 
 class WholeParameters(WholeMatrices):

@@ -36,7 +36,7 @@ from tokenmill.training.checkpointing.previous_run import (
 from tokenmill.training.checkpointing.saving import LocalTensor
 from tokenmill.training.checkpointing.start_model import check_places
 from tokenmill.training.compute_settings import compute_settings
-from tokenmill.training.custom.callbacks import Callbacks, Step
+from tokenmill.training.custom.callbacks import Callbacks, FinishedStep
 from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
 from tokenmill.training.learner import StepResult, build_learner
@@ -243,7 +243,7 @@ class _TrainingLoop:
         return step
 
     def _call_back(self, step: int, result: StepResult, *, is_logged: bool) -> dict[str, float | None]:
-        done = Step(
+        done = FinishedStep(
             number=step,
             consumed_tokens=self._batches.consumed_tokens(step),
             loss=result.loss,

@@ -1,4 +1,4 @@
-"""What ``plan`` and ``fields`` say about custom classes."""
+"""Refusals, estimates and listed options of custom classes, in ``plan`` and ``fields``."""
 
 import json
 import re

@@ -19,13 +19,13 @@ from tokenmill.training.custom.interfaces import Callback, metric_names
 from tokenmill.training.monitoring.metrics import finite
 from tokenmill.training.parallel_model import ParallelModel
 
-__all__ = ["Callbacks", "Step"]
+__all__ = ["Callbacks", "FinishedStep"]
 
 _KEY = "callbacks"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Step:
+class FinishedStep:
     """A step that is done. All but ``rank`` and ``model`` is equal on all ranks."""
 
     number: int
@@ -67,14 +67,14 @@ class Callbacks:
         self._states: dict[str, dict[str, Any]] = {name: {} for name in self._callbacks}
 
     @torch.no_grad()
-    def after(self, step: Step) -> dict[str, float | None]:
+    def after(self, step: FinishedStep) -> dict[str, float | None]:
         """Call each callback, and return their metrics as ``CLASS/KEY``.
 
         Raises:
             ConfigError: one returned something other than numbers, or keeps state that would be lost.
             TokenmillError: its code raised an error.
         """
-        metrics = {}
+        metrics: dict[str, float | None] = {}
         during = f"step {step.number} on rank {step.rank}"
         for name, callback in self._callbacks.items():
             attributes = repr(vars(callback))

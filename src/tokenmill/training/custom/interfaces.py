@@ -1,4 +1,4 @@
-"""What a custom loss or callback must be, and how a recipe names it. Does not import torch."""
+"""The protocols of custom losses and callbacks, and their types in a config. Does not import torch."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -27,7 +27,7 @@ class Callback(Protocol):
     """Code that every rank runs after every step: a frozen dataclass, whose fields are its options."""
 
     def after_step(self, step: Any, state: dict[str, Any]) -> Mapping[str, float] | None:
-        """Return metrics of a ``callbacks.Step``; if there are any, the step is logged.
+        """Return metrics of a ``callbacks.FinishedStep``; if there are any, the step is logged.
 
         ``state`` is empty at first. What is put there must be JSON and equal on all ranks, and is saved with
         every checkpoint.

@@ -63,7 +63,7 @@ class TrainingLayout:
     optimizer: OptimizerEntry | str = "adamw"
     """Its entry in the table of optimizers, or its kind."""
     loss_copies: LossCopies = NO_COPIES
-    """What custom losses keep for the backward pass."""
+    """The tensors that custom losses keep for the backward pass."""
 
     @functools.cached_property
     def mesh(self) -> Mesh:

@@ -48,7 +48,7 @@ class TrainingSpec:
     optimizer: OptimizerEntry | str = "adamw"
     """Its entry in the table of optimizers, or its kind."""
     loss_copies: LossCopies = NO_COPIES
-    """What custom losses keep for the backward pass."""
+    """The tensors that custom losses keep for the backward pass."""
 
     def layout(self, world_size: int, *, is_gpu: bool) -> TrainingLayout:
         """Return the training on so many ranks, at the last batch size of its schedule."""

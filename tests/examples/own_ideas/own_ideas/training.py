@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from tokenmill.training.custom.callbacks import Step
+from tokenmill.training.custom.callbacks import FinishedStep
 from tokenmill.training.custom.losses import Outputs
 
 
@@ -61,7 +61,7 @@ class Progress:
 
     smoothing: float = 0.9
 
-    def after_step(self, step: Step, state: dict[str, Any]) -> dict[str, float] | None:
+    def after_step(self, step: FinishedStep, state: dict[str, Any]) -> dict[str, float] | None:
         if math.isfinite(step.loss):  # else the step was skipped
             state["loss"] = self.smoothing * state.get("loss", step.loss) + (1 - self.smoothing) * step.loss
         if not step.is_logged:
