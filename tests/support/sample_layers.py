@@ -112,6 +112,10 @@ class FaultyModule(nn.Module):
         self.register_buffer("seen", torch.zeros(1))
         self.table = torch.ones(3) if fault == "loose" else None
         self.alias = self.weight if fault == "alias" else None
+        shape = () if fault == "scalar" else (1,)
+        is_extra = fault in ("scalar", "fixed", "unused")
+        self.extra = nn.Parameter(torch.ones(shape), requires_grad=fault != "fixed") if is_extra else None
+        self.register_buffer("mask", torch.ones(3, dtype=torch.bool), persistent=fault == "mask")
 
     def forward(self, x: Tensor, state: Any = None, positions: Tensor | None = None) -> Tensor:
         self.num_calls += 1

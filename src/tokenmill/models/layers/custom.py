@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from tokenmill.checkpoint import STORED_DTYPES
 from tokenmill.custom import blaming, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.models.attention import ForwardContext
@@ -30,10 +31,11 @@ def instantiate(kind: Layer, config: TransformerConfig, layer: int, layout: Layo
     """Build a layer's module with its initial values, and with a ``forward`` that checks its result.
 
     Raises:
-        ConfigError: the layer does not support the layout, or ``build`` fails.
+        ConfigError: the layer does not support the layout, ``build`` fails, or a tensor is unfit.
     """
     kind.check_layout(tp=layout.tp.size, cp=layout.cp.size)
     module = _build(kind, config, layer, layout)
+    _check_tensors(kind, module)
     for prefix, part in module.named_modules():
         if type(part).__module__.startswith("tokenmill."):  # its constructor leaves the parameters empty
             continue
@@ -43,6 +45,7 @@ def instantiate(kind: Layer, config: TransformerConfig, layer: int, layout: Layo
         }
         vars(part)["draws"] = draws | getattr(part, "draws", {})
     if next(module.buffers(), None) is not None:
+        # Not the run's seed: a buffer that is not stored must get the same values whenever it is loaded.
         on_cpu = build_on_cpu(kind, config, layer, layout, seed=layer)
         for part, source in zip(module.modules(), on_cpu.modules(), strict=True):
             vars(part)["buffer_values"] = dict(source.named_buffers(recurse=False))
@@ -62,6 +65,24 @@ def _build(kind: Layer, config: TransformerConfig, layer: int, layout: Layout) -
             got=type(module).__name__,
         )
     return module
+
+
+def _check_tensors(kind: Layer, module: nn.Module) -> None:
+    """Refuse tensors that ranks could not divide, or that a checkpoint would not hold."""
+    for name, value in module.state_dict(keep_vars=True).items():
+        is_parameter = isinstance(value, nn.Parameter)
+        if is_parameter and not value.dim():
+            what = "a parameter without dims, which ranks cannot divide"
+            fix = "give it the shape [1], as in torch.full((1,), 0.5)"
+        elif is_parameter and not value.requires_grad:
+            what = "a parameter with requires_grad=False, which checkpoints would leave out"
+            fix = "make it a buffer with register_buffer, or freeze it in optimizer.rules"
+        elif value.dtype not in STORED_DTYPES:
+            what = f"a tensor of {value.dtype}, which checkpoints do not hold"
+            fix = "use float32 or int64" + ("" if is_parameter else ", or register it with persistent=False")
+        else:
+            continue
+        raise ConfigError(f"{kind.title} has {what}", where=source_of(kind.build), got=name, fix=fix)
 
 
 def build_on_cpu(

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor, nn
 
+from tokenmill.checkpoint import STORED_DTYPES
 from tokenmill.custom import blaming, name_of, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.training.optimization.class_options import find_optimizer, options_of
@@ -27,7 +28,6 @@ _ELEMENTWISE = {
     for name in "Adadelta Adagrad Adam Adamax AdamW ASGD NAdam RAdam RMSprop Rprop SGD".split()  # noqa: SIM905
 }
 """A subclass of these may do anything, so it is not taken for elementwise unless it says so."""
-_STORED_DTYPES = (torch.float64, torch.float32, torch.bfloat16, torch.float16, torch.int64)
 _ENTRIES: dict[str, OptimizerEntry] = {}
 """Results so far: checks, estimate and trainer all ask."""
 _Case = Sequence[Tensor]
@@ -54,11 +54,11 @@ def _probe(config: OptimizerConfig) -> OptimizerEntry:
             _check_departures(config, cls, cases, is_elementwise=is_elementwise)
             states = [ParameterUpdate(config, case[0]).state for case in cases]
     for name, tensor in states[1].items():
-        if tensor.dtype not in _STORED_DTYPES:
+        if tensor.dtype not in STORED_DTYPES:
             raise ConfigError(
                 f"{config.kind} has state of a dtype that checkpoints do not hold",
                 where=f"{source_of(cls.step)}: {name}",
-                expected=", ".join(map(str, _STORED_DTYPES)),
+                expected=", ".join(map(str, STORED_DTYPES)),
                 got=str(tensor.dtype),
             )
     return OptimizerEntry(
