@@ -211,6 +211,16 @@ def test_the_trial_names_a_mistake_with_file_and_line(config: TransformerConfig,
     assert re.search(r"sample_layers\.py line \d+", caught.value.where)
 
 
+def test_the_trial_warns_of_a_parameter_without_a_gradient() -> None:
+    [warning] = try_layers(faulty("unused"))
+    assert warning.endswith("get no gradient: extra")
+
+
+def test_the_trial_warns_if_mup_takes_a_convolution_for_a_hidden_matrix() -> None:
+    [warning] = try_layers(replace(CUSTOM["convolution"], mup_base_hidden_size=BASE.hidden_size // 2))
+    assert "rate of conv.weight in own_ideas.layers.ShortConvolution by 2," in warning
+
+
 def test_an_exception_on_one_rank_names_its_line_block_and_rank() -> None:
     layout = Layout.alone()
     layout = replace(layout, everyone=replace(layout.everyone, rank=1, ranks=(0, 1)))

@@ -5,6 +5,7 @@ is what all layers must keep to for ranks, recomputation and resumed runs to giv
 """
 
 import contextlib
+import re
 from collections.abc import Iterator
 
 import torch
@@ -13,13 +14,16 @@ from torch import Tensor, nn
 from tokenmill.custom import blaming, source_of
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.models.layers.measure import build_as_trained, build_on_meta, random_inputs
-from tokenmill.models.layers.protocol import Layer, Mixer
+from tokenmill.models.layers.protocol import Layer, Mixer, Norm
+from tokenmill.models.parameter_shapes import OUTSIDE_WIDTH
 from tokenmill.models.transformer_config import TransformerConfig
 
 __all__ = ["try_layers"]
 
 MAX_TRIED_PARAMETERS = 1 << 27
 """Largest layer that runs with values: with gradients and a copy it takes 1.5 GiB on the login host."""
+_MAX_NARROW_SIZE = 8
+"""Largest dim that is assumed not to grow with the width of a model, as a convolution's kernel does not."""
 _LENGTH = 12
 _SPLIT = 7
 _TOLERANCE = 1e-3
@@ -32,9 +36,10 @@ def try_layers(config: TransformerConfig) -> tuple[str, ...]:
     Raises:
         ConfigError: a layer fails, or does not keep to the protocol; names its file and line.
     """
-    warnings = []
+    warnings: list[str] = []
     for kind in config.custom_layers:
         _check_structure(kind, config)
+        warnings += _mup_warnings(kind, config)
         if (size := kind.count_parameters(config, 0)) > MAX_TRIED_PARAMETERS:
             warnings.append(
                 f"only the shapes of {kind.title} were checked, since it has {size:,} parameters; "
@@ -43,7 +48,7 @@ def try_layers(config: TransformerConfig) -> tuple[str, ...]:
             continue
         try:
             with torch.random.fork_rng(devices=[]):
-                _Trial(kind, config).run()
+                warnings += _Trial(kind, config).run()
         except TokenmillError as error:  # here the exception of a forward pass is a mistake, not a mishap
             raise ConfigError(
                 error.what, where=error.where, expected=error.expected, got=error.got, fix=error.fix
@@ -70,7 +75,7 @@ def _check_structure(kind: Layer, config: TransformerConfig) -> None:
             got=min(shared),
             fix="keep it in one module, and call that twice",
         )
-    for layer in range(1, config.num_layers):
+    for layer in range(1, config.num_layers + isinstance(kind, Norm)):  # a norm follows the last block too
         if (other := _shapes(build_on_meta(kind, config, layer))) != shapes:
             raise ConfigError(
                 f"the parameters of {kind.title} differ from block to block",
@@ -78,6 +83,26 @@ def _check_structure(kind: Layer, config: TransformerConfig) -> None:
                 expected=f"{shapes}, as in block 0",
                 got=f"{other} in block {layer}",
             )
+
+
+def _mup_warnings(kind: Layer, config: TransformerConfig) -> list[str]:
+    """Name the parameters that muP takes for hidden matrices although they are none, such as convolutions."""
+    if config.width_factor == 1:
+        return []
+    names = [
+        name
+        for name, shape in _shapes(build_on_meta(kind, config)).items()
+        if len(shape) > 1
+        and sum(size > _MAX_NARROW_SIZE for size in shape) < 2
+        and not re.search(OUTSIDE_WIDTH, name)
+    ]
+    if not names:
+        return []
+    return [
+        f"muP divides the learning rate of {', '.join(names)} in {kind.title} by {config.width_factor:g}, "
+        "which is right only if two of their dims grow with the width; to undo it, give them "
+        f"learning_rate_factor: {config.width_factor:g} in optimizer.rules"
+    ]
 
 
 def _shapes(module: nn.Module) -> dict[str, list[int]]:
@@ -105,7 +130,8 @@ class _Trial:
             self._module = build_as_trained(kind, config, torch.float32)
         self._inputs, self._others = random_inputs(config, 4, _LENGTH, torch.float32).chunk(2)
 
-    def run(self) -> None:
+    def run(self) -> list[str]:
+        """Raise ConfigError for a mistake, and return warnings."""
         self._check_initial_values()
         self._check_repeats()
         with blaming(self._kind, f"the backward pass of {self._where()}"):
@@ -117,6 +143,9 @@ class _Trial:
                 self._check_state(whole)
             if isinstance(self._kind, Mixer) and self._kind.masks_documents:
                 self._check_documents()
+        # Only a warning, since other tokens or other blocks may use them.
+        idle = ", ".join(name for name, value in self._module.named_parameters() if value.grad is None)
+        return [f"{self._kind.title} has parameters that get no gradient: {idle}"] if idle else []
 
     def _where(self) -> str:
         cls = type(self._module)
