@@ -13,6 +13,8 @@ from training_runs import files, metrics
 from tokenmill import checkpoint
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig
+from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.training_loop import train
 from tokenmill.values import plain
 
@@ -160,6 +162,20 @@ def test_a_frozen_parameter_stays(tmp_path, inputs):
     run(tmp_path, inputs, {"optimizer": {"kind": "torch.optim.Rprop", "weight_decay": 0, "rules": rules}})
     early = checkpoint.open_folder(str(tmp_path / "progress/step-000002")).tensors()
     assert [name for name, value in weights(tmp_path).items() if value.equal(early[name])] == ["embed.weight"]
+
+
+def test_mup_leaves_the_decay_of_a_class_as_it_leaves_that_of_adamw(tmp_path, inputs):
+    values = {"model": plain(replace(MODEL, mup_base_hidden_size=MODEL.hidden_size // 4))}
+    optimizer = {"kind": "torch.optim.AdamW", "options": {"betas": [0.9, 0.95]}}
+    run(tmp_path / "ours", inputs, values)
+    run(tmp_path / "torch", inputs, values | {"optimizer": optimizer})
+    torch.testing.assert_close(weights(tmp_path / "torch"), weights(tmp_path / "ours"), rtol=0, atol=1e-9)
+
+
+@pytest.mark.parametrize("name", ["AdamW", "Adafactor", "Muon", "SGD", "Adam", "RAdam", "RMSprop"])
+def test_the_trial_tells_a_decay_by_the_rate_from_a_normalised_penalty(name):
+    entry = entry_of(OptimizerConfig(kind=f"torch.optim.{name}", **TORCH[name]))
+    assert entry.scales_decay == (name in ("AdamW", "Adafactor", "Muon", "SGD"))
 
 
 def bad_callback(fault):

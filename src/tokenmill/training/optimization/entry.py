@@ -30,6 +30,8 @@ class OptimizerEntry:
     """It cannot work on a part of a matrix, so each is gathered on one rank for its update."""
     is_custom: bool = False
     """It is a ``torch.optim.Optimizer``."""
+    scales_decay: bool = False
+    """The class multiplies its weight decay by its learning rate, as AdamW does and Adam does not."""
 
     def updates(self, name: str, shape: Shape) -> bool:
         """Return whether it updates a parameter itself."""

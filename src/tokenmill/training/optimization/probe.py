@@ -53,6 +53,7 @@ def _probe(config: OptimizerConfig) -> OptimizerEntry:
         with blaming(cls, "optimizer, in a trial on small tensors", ConfigError):
             _check_departures(config, cls, cases, is_elementwise=is_elementwise)
             states = [ParameterUpdate(config, case[0]).state for case in cases]
+            scales_decay = _scales_decay(config, cases[1])
     for name, tensor in states[1].items():
         if tensor.dtype not in STORED_DTYPES:
             raise ConfigError(
@@ -68,6 +69,7 @@ def _probe(config: OptimizerConfig) -> OptimizerEntry:
         hidden_only=hidden_only,
         needs_whole=not is_elementwise,
         is_custom=True,
+        scales_decay=scales_decay,
     )
 
 
@@ -143,6 +145,20 @@ def _check_departures(
             "says is_elementwise, but gives another result on a part of a parameter",
             "remove is_elementwise: it then gets whole parameters",
         )
+
+
+def _scales_decay(config: OptimizerConfig, case: _Case) -> bool:
+    """Return whether half the rate with twice the weight decay shrinks the weights as much."""
+
+    def after(rate: float, decay: float) -> Tensor:
+        values = case[0].clone()
+        update = ParameterUpdate(config, values)
+        for step, gradient in enumerate([*case[1:]] * 2):  # RAdam is like SGD in its first five steps
+            update.step(values, gradient.clone(), is_first=not step, learning_rate=rate, weight_decay=decay)
+        return values
+
+    first, second = (after(1e-3 / decay, decay) - after(1e-3 / decay, 0.0) for decay in (1.0, 2.0))
+    return bool((first - second).norm() < 0.01 * first.norm())
 
 
 def _plain(config: OptimizerConfig, cases: Sequence[_Case]) -> list[Tensor]:

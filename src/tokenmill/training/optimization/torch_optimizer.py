@@ -37,6 +37,7 @@ class TorchOptimizer(AdamW):
     def __init__(self, rows: Mapping[str, ParameterRows], config: OptimizerConfig, everyone: Group) -> None:
         entry = entry_of(config)
         self._class = find_optimizer(config.kind)
+        self._scales_decay = entry.scales_decay
         self._everyone = everyone
         self._rows = {
             name: each for name, each in rows.items() if entry.updates(each.stored_name, each.placement.shape)
@@ -89,6 +90,8 @@ class TorchOptimizer(AdamW):
         def update(key: str, stored_name: str, values: Tensor, gradient: Tensor) -> None:
             if (rule := self._rules[stored_name]).frozen:
                 return
+            # As in AdamW, the factor of a rule or of muP changes the update, and not the decay.
+            divisor = rule.learning_rate_factor if self._scales_decay and rule.learning_rate_factor else 1.0
             during = f"update {self.num_updates} of {stored_name} on rank {self._everyone.rank}"
             with blaming(self._class, during):
                 self._updates[key].step(
@@ -96,7 +99,7 @@ class TorchOptimizer(AdamW):
                     gradient.mul_(scale),
                     is_first=self.num_updates == 1,
                     learning_rate=learning_rate * rule.learning_rate_factor,
-                    weight_decay=decay * rule.weight_decay_factor,
+                    weight_decay=decay * rule.weight_decay_factor / divisor,
                     eps_factor=rule.eps_factor,
                 )
 
