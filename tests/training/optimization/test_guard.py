@@ -38,6 +38,12 @@ def test_steps_that_are_not_finite_are_skipped_up_to_a_limit() -> None:
         judge(subject, 7, NAN)
 
 
+def test_a_steady_negative_loss_is_no_spike() -> None:
+    subject = Guard(GuardConfig(spike_factor=1.5, spike_window_steps=3))
+    verdicts = [judge(subject, step, loss) for step, loss in enumerate([-2.0] * 4 + [-1.1, -0.9], 1)]
+    assert verdicts == ["take"] * 5 + ["roll_back"]
+
+
 def test_a_gradient_that_is_not_finite_belongs_to_all_ranks() -> None:
     with pytest.raises(TrainingError, match=r"the gradient is not finite\n  where: step 1, all ranks"):
         judge(Guard(GuardConfig(max_skipped_steps=0)), 1, 1.0, NAN)

@@ -135,7 +135,12 @@ class Guard:
         config = self._config
         if not config.spike_factor or len(self._losses) < config.spike_window_steps:
             return False
-        return loss > config.spike_factor * statistics.median(self._losses)
+        return loss > self._spike_limit()
+
+    def _spike_limit(self) -> float:
+        """Custom losses can make the median negative; the limit is then as far above it."""
+        median, factor = statistics.median(self._losses), self._config.spike_factor
+        return median * (factor if median >= 0 else 2 - factor)
 
     def _roll_back(self, step: int, loss: float) -> Verdict:
         self.num_roll_backs += 1
@@ -144,7 +149,7 @@ class Guard:
         raise DivergenceError(
             "the loss keeps spiking",
             where=f"step {step}, all ranks",
-            expected=f"at most {self._config.spike_factor:g} times {statistics.median(self._losses):.4f}",
+            expected=f"at most {self._spike_limit():.4f}, with a median of {statistics.median(self._losses):.4f}",
             got=f"{loss:.4f}, after {self._config.max_roll_backs} rollbacks",
             fix="lower the learning rate: --set jobs.JOB.config.schedule.peak_learning_rate=RATE; "
             "or inspect the data of these steps",
