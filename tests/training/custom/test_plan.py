@@ -72,6 +72,9 @@ REFUSED = {
     rf"not a frozen dataclass.*{LINE}": {"callbacks": [{"kind": "custom_training.NotFrozen"}]},
     r"has no method after_step": {"callbacks": [{"kind": "custom_training.Focal"}]},
     rf"factor of the learning rate.*{LINE}": {"schedule": {"shape": {"kind": "custom_training.Negative"}}},
+    r"a learning rate of 0 throughout.*training\.py line": {
+        "schedule": {"shape": {"kind": "own_ideas.training.PowerDecay"}, "warmup_steps": 0}
+    },
     r"did you mean 'cosine'": {"schedule": {"shape": "cosin"}},
 }
 

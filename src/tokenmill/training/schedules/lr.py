@@ -76,8 +76,17 @@ class LearningRateSchedule:
                 got=str(self.warmup_tokens),
             )
         if not isinstance(self.shape, str):
-            for point in range(1, _NUM_TRIED + 1):
-                learning_rate(self, math.ceil(self.total_tokens * point / _NUM_TRIED))
+            self._try_shape(self.shape)
+
+    def _try_shape(self, shape: Decay) -> None:
+        points = (math.ceil(self.total_tokens * point / _NUM_TRIED) for point in range(1, _NUM_TRIED + 1))
+        ratios = {tokens: _ratio(self, tokens) for tokens in points if tokens >= self.warmup_tokens}
+        if len(ratios) > 1 and not any(ratios.values()):
+            raise ConfigError(
+                f"{name_of(shape)} gives a learning rate of 0 throughout",
+                where=f"{source_of(shape.factor)}, warmup={self.warmup_tokens / self.total_tokens:.6g}",
+                fix="correct its factor; if that is a multiple of warmup, give the schedule a warm-up",
+            )
 
     @property
     def decay_start(self) -> int:
