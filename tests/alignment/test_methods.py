@@ -86,6 +86,11 @@ def test_a_preference_loss_of_a_wrong_shape_is_refused_with_its_config():
         build(DpoConfig, {"loss": loss}, "mine.yaml")
 
 
+def test_a_preference_loss_cannot_read_a_reference_that_it_does_not_ask_for():
+    with pytest.raises(ConfigError, match=r"but reads ratio or reference\n.*custom_training.py line"):
+        build(DpoConfig, {"loss": {"kind": "custom_training.FalselyFree", "beta": 0.1}}, "mine.yaml")
+
+
 @pytest.mark.slow_except("grpo", "ppo")
 @pytest.mark.parametrize("method", ["rloo", "reinforce", "raft", "vanilla_pg", "ppo", "grpo"])
 def test_the_reward_rises(method, small, tmp_path):

@@ -217,3 +217,8 @@ class Simpo:
 
     def loss(self, chosen, rejected):
         return functional.softplus(0.5 - 0.1 * (chosen.logprobs.mean() - rejected.logprobs.mean()))
+
+
+@dataclass(frozen=True, kw_only=True)
+class FalselyFree(Sigmoid):
+    needs_reference = False

@@ -127,13 +127,23 @@ def custom_loss(loss: PreferenceLoss, chosen: Side, rejected: Side, during: str)
 def probe_loss(loss: PreferenceLoss) -> None:
     """Try a custom loss on a made-up pair; raises ConfigError if it fails, has no gradient, or has state."""
     attributes = repr(vars(loss))
-    chosen, rejected = (Side(torch.linspace(-2, -1, size, requires_grad=True), -6.0) for size in (3, 5))
-    first, second = (custom_loss(loss, chosen, rejected, "in a trial on a made-up pair") for _ in range(2))
+    during = "in a trial on a made-up pair"
+    chosen, rejected = (
+        Side(torch.linspace(-2, -1, size, requires_grad=True), -2.0 * size) for size in (3, 5)
+    )
+    first, second = (custom_loss(loss, chosen, rejected, during) for _ in range(2))
+
+    def without_reference() -> Tensor:
+        return custom_loss(loss, Side(chosen.logprobs), Side(rejected.logprobs), during)
+
     if not first.requires_grad:
         what, fix = "has no gradient", "compute it from logprobs or ratio, without detach() or item()"
     elif repr(vars(loss)) != attributes or not torch.allclose(first, second, rtol=0, atol=0, equal_nan=True):
         what = "keeps state or draws random numbers, which a checkpoint would lose"
         fix = "let it depend on its options and the two answers alone"
+    elif not getattr(loss, "needs_reference", True) and not torch.equal(first, without_reference()):
+        what = "says needs_reference = False, but reads ratio or reference"
+        fix = "compute it from logprobs alone, or remove needs_reference"
     else:
         return
     raise ConfigError(f"{name_of(loss)} {what}", where=source_of(loss.loss), fix=fix)
