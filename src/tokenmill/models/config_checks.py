@@ -278,7 +278,7 @@ def check_quantisable(config: Any, kind: str) -> None:
     """Raise ConfigError for a model whose weights cannot be quantised to ``kind``."""
     if not config.is_quantisable:
         raise ConfigError(
-            "quantised weights of a model with experts or with Mamba-2 or a custom layer",
+            "quantised weights of a model with experts or with Mamba-2, or with a custom layer",
             where="weights",
             expected="a dense model",
             got=kind,

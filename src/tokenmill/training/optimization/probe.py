@@ -76,7 +76,9 @@ def _probe(config: OptimizerConfig) -> OptimizerEntry:
 def _check_arguments(config: OptimizerConfig, cls: type[torch.optim.Optimizer]) -> None:
     if issubclass(cls, torch.optim.LBFGS | torch.optim.SparseAdam):
         need = (
-            "evaluates the loss several times" if issubclass(cls, torch.optim.LBFGS) else "takes sparse ones"
+            "evaluates the loss several times"
+            if issubclass(cls, torch.optim.LBFGS)
+            else "takes sparse gradients"
         )
         raise ConfigError(
             f"a step has one dense gradient, but {config.kind} {need}",
