@@ -11,6 +11,7 @@ import torch
 from typer.testing import CliRunner
 
 import tokenmill
+from tokenmill import allowed_code
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, ContextLengthError, InputError
 
@@ -129,6 +130,12 @@ def test_the_callers_threads_stay_and_a_closed_model_says_so(folder):
         model.generate("A")
     with pytest.raises(ConfigError, match=r"benchmarks\.engine\.dtype"):
         tokenmill.evaluate(model, tasks="piqa")
+
+
+def test_allowed_code_reaches_the_loader(folder, monkeypatch):
+    monkeypatch.setattr(allowed_code, "_allowed", set())
+    tokenmill.load_model(folder, device="cpu", allow_code="my_layers", quiet=True).close()
+    assert allowed_code.is_allowed("my_layers.mixers")
 
 
 def test_bad_arguments(model):
