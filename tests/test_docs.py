@@ -275,3 +275,7 @@ def test_extras_are_those_of_the_package() -> None:
     }
     assert named
     assert named <= extras
+
+
+def test_no_page_has_the_marks_of_a_merge_conflict():
+    assert [page for page, text in PAGES.items() if re.search(r"^(<{7}|>{7}) ", text, re.MULTILINE)] == []
