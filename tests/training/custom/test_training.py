@@ -172,10 +172,10 @@ def test_mup_leaves_the_decay_of_a_class_as_it_leaves_that_of_adamw(tmp_path, in
     torch.testing.assert_close(weights(tmp_path / "torch"), weights(tmp_path / "ours"), rtol=0, atol=1e-9)
 
 
-@pytest.mark.parametrize("name", ["AdamW", "Adafactor", "Muon", "SGD", "Adam", "RAdam", "RMSprop"])
+@pytest.mark.parametrize("name", sorted(TORCH.keys() - {"Rprop"}))
 def test_the_trial_tells_a_decay_by_the_rate_from_a_normalised_penalty(name):
     entry = entry_of(OptimizerConfig(kind=f"torch.optim.{name}", **TORCH[name]))
-    assert entry.scales_decay == (name in ("AdamW", "Adafactor", "Muon", "SGD"))
+    assert entry.scales_decay == (name in ("AdamW", "Adafactor", "ASGD", "Muon", "SGD"))
 
 
 def bad_callback(fault):

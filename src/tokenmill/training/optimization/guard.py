@@ -149,7 +149,7 @@ class Guard:
         raise DivergenceError(
             "the loss keeps spiking",
             where=f"step {step}, all ranks",
-            expected=f"at most {self._spike_limit():.4f}, with a median of {statistics.median(self._losses):.4f}",
+            expected=f"at most {self._spike_limit():.4f}, by spike_factor={self._config.spike_factor:g}",
             got=f"{loss:.4f}, after {self._config.max_roll_backs} rollbacks",
             fix="lower the learning rate: --set jobs.JOB.config.schedule.peak_learning_rate=RATE; "
             "or inspect the data of these steps",

@@ -155,8 +155,9 @@ def _scales_decay(config: OptimizerConfig, case: _Case) -> bool:
     def after(rate: float, decay: float) -> Tensor:
         values = case[0].clone()
         update = ParameterUpdate(config, values)
-        for step, gradient in enumerate([*case[1:]] * 2):  # RAdam is like SGD in its first five steps
-            update.step(values, gradient.clone(), is_first=not step, learning_rate=rate, weight_decay=decay)
+        for step, own in enumerate([0.0] * 6 + [rate] * 2):  # RAdam is like SGD in its first five steps
+            gradient = case[1 + step % len(_RATES)].clone()
+            update.step(values, gradient, is_first=not step, learning_rate=own, weight_decay=decay)
         return values
 
     first, second = (after(1e-3 / decay, decay) - after(1e-3 / decay, 0.0) for decay in (1.0, 2.0))
