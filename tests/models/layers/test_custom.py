@@ -24,6 +24,7 @@ from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.gpu.sizes import state_bytes
 from tokenmill.inference.requests import ScoreRequest
+from tokenmill.models.gguf.writer import choose_architecture
 from tokenmill.models.huggingface.families import family_of
 from tokenmill.models.layers.trial import try_layers
 from tokenmill.models.parameters import initialise
@@ -238,8 +239,11 @@ def test_layouts_that_a_layer_does_not_state_are_refused(axis: str, message: str
 
 
 def test_export_and_quantisation_are_refused() -> None:
-    with pytest.raises(FormatError, match="ShortConvolution"):
-        family_of(CUSTOM["convolution"])
+    for field, values in (PER_TOKEN | {"mixer": CUSTOM["convolution"].mixer}).items():
+        with pytest.raises(FormatError, match=values["kind"]):
+            family_of(replace(BASE, **{field: values}))
+        with pytest.raises(FormatError, match=values["kind"]):
+            choose_architecture(replace(BASE, **{field: values}), 16)
     with pytest.raises(ConfigError, match="custom layer"):
         Engine(Transformer(CUSTOM["routed"]), EngineConfig(device="cpu", weights="int8"))
 

@@ -147,6 +147,13 @@ def choose_architecture(config: TransformerConfig, seq_len: int) -> tuple[str, d
     Raises:
         FormatError: no supported architecture has all options of the model.
     """
+    if config.named_layers:
+        raise FormatError(
+            "GGUF cannot express a custom layer",
+            where="format",
+            got=", ".join(values["kind"] for values in config.named_layers.values()),
+            fix="use the checkpoint itself, with tokenmill generate or tokenmill serve",
+        )
     config = _without_unused_window(without_training(config), seq_len)
     if options := [key for key in _GEMMA4_OPTIONS if getattr(config, key)]:
         raise _refusal(config, options, "GGUF files of models like Gemma 4 are not supported")
