@@ -6,13 +6,18 @@ import subprocess
 import sys
 import textwrap
 from pathlib import Path
+from typing import Any
 
 import pytest
+from training_programs import write_tokens
 from typer.testing import CliRunner
 
 from tokenmill import allowed_code, recipes
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
+from tokenmill.executors.attempt import TaskPosition, run_attempt
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.graph import lay_out, write_run
 
 EXAMPLE = Path(__file__).parents[1] / "examples" / "own_ideas"
 RECIPE = str(EXAMPLE / "layers.yaml")
@@ -76,6 +81,54 @@ def test_plan_refuses_with_file_and_line(
     output = " ".join(result.output.split())
     assert message in output
     assert "layers.py line" in output
+
+
+def test_every_job_freezes_and_watches_the_module_of_a_layer(documents: str) -> None:
+    for job in recipes.load_recipe(RECIPE, [documents]).jobs:  # the evaluation's config does not name it
+        assert str(EXAMPLE / "own_ideas" / "layers.py") in UserModules().files([job])
+        assert "own_ideas/layers.py" in UserModules().digests(job)
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"model_changes": {"mixer": {"kind": "only_on_login.Mean"}}},
+        {"optimizer": {"kind": "only_on_login.Lion"}},
+    ],
+    ids=lambda config: next(iter(config)),
+)
+def test_a_job_names_a_module_that_its_node_lacks(
+    config: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "only_on_login.py").write_text(
+        "from own_ideas.training import Lion\nfrom sample_layers import Mean\n"
+    )
+    train = {
+        "entry": "tokenmill.training.trainer.run",
+        "inputs": {"tokens": "tokens"},
+        "layout": "gang",
+        "config": {"preset": "test", "seq_len": 16, "num_steps": 20, **config},
+    }
+    inputs = {"tokens": write_tokens(tmp_path / "a.tokens", seed=0)}
+    (tmp_path / "mine.yaml").write_text(
+        json.dumps({"name": "mine", "inputs": inputs, "jobs": {"train": train}})
+    )
+    monkeypatch.setattr(allowed_code, "_allowed", set())
+    with monkeypatch.context() as login:
+        login.syspath_prepend(tmp_path)
+        recipe = recipes.load_recipe(str(tmp_path / "mine.yaml"))
+        nodes = lay_out(recipe, str(tmp_path / "run"))
+        write_run(recipe, str(tmp_path / "run"), nodes)
+    del sys.modules["only_on_login"]
+    monkeypatch.setattr(allowed_code, "_allowed", set())
+    monkeypatch.setenv("SLURM_JOB_ID", "1")
+    folder = nodes["train"].folder
+    assert (
+        run_attempt(folder, folder.ensure_plan()[0], TaskPosition(launch="0" * 8), lambda: False) == "error"
+    )
+    [log] = (tmp_path / "run").rglob("*.log")
+    assert "ConfigError: no module 'only_on_login'" in log.read_text()
+    assert "fix: environment: [PYTHONPATH] in the site's file" in log.read_text()
 
 
 def test_the_manual_quotes_the_example() -> None:
