@@ -105,6 +105,25 @@ def test_each_expert_is_a_whole_matrix_in_every_layout(parallel, tmp_path, input
     torch.testing.assert_close(weights(tmp_path / "two"), weights(tmp_path / "one"), rtol=0, atol=1e-9)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "parallel",
+    [
+        {"tp": 2, "sharding": "none"},
+        {"tp": 4},
+        {"pp": 2, "sharding": "gradients"},
+        {"sharding": "parameters", "shard_group_size": 2},
+    ],
+    ids=str,
+)
+def test_four_ranks_equal_plain_torch(parallel, tmp_path, inputs):
+    for name, values in {"ideas": IDEAS, "whole": WHOLE}.items():
+        divided = values | {"parallel": parallel, "microbatch_size": 1}
+        assert succeeded(pool(4).each(train_with, str(tmp_path / name), inputs, divided, 2, 4))[0].stopped
+        run(tmp_path / name, inputs, values)
+        assert_is_plain_torch(tmp_path / name, inputs, values)
+
+
 @pytest.mark.slow_except("ideas")
 @pytest.mark.parametrize("case", ["ideas", "whole"])
 def test_a_stopped_run_resumes_to_the_same_bits_and_metrics(case, tmp_path, inputs):
