@@ -98,7 +98,8 @@ class AttentionMixer(BuiltInMixer):
         products = load.tokens * (query + 2 * key + config.hidden_size) * short
         result = load.tokens * query * short
         weights = load.tokens * heads * exact
-        if load.is_by_hand and not is_ring and load.length <= _MAX_SHORT_KEYS:
+        is_float32 = exact == 4  # in float64 the fused kernel always runs, which saves no weights
+        if load.is_by_hand and is_float32 and not is_ring and load.length <= _MAX_SHORT_KEYS:
             weights *= load.length
         whole = inputs + result + weights
         if is_ring:  # its output is ordered by head, so the output projection saves a copy
