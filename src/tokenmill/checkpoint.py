@@ -27,6 +27,7 @@ from tokenmill import storage
 from tokenmill.checkpoint_index import (
     FORMAT_VERSION,
     INDEX_NAME,
+    STORED_DTYPES,
     State,
     index_digest,
     list_steps,
@@ -56,9 +57,7 @@ __all__ = [
 
 Shape = tuple[int, ...]
 
-_DTYPES = {"float64": torch.float64, "float32": torch.float32, "bfloat16": torch.bfloat16}
-_DTYPES |= {"float16": torch.float16, "int64": torch.int64}
-STORED_DTYPES = tuple(_DTYPES.values())
+_DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in STORED_DTYPES}
 _CODES = {"float64": "F64", "float32": "F32", "bfloat16": "BF16", "float16": "F16", "int64": "I64"}
 _NAMES = {code: name for name, code in _CODES.items()}
 

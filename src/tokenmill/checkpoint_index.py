@@ -18,6 +18,7 @@ __all__ = [
     "NEWEST_NAME",
     "NEW_TOKENS_KEY",
     "ORIGIN_KEY",
+    "STORED_DTYPES",
     "State",
     "has_index",
     "index_digest",
@@ -33,6 +34,8 @@ __all__ = [
 ]
 
 FORMAT_VERSION = 2
+STORED_DTYPES = ("float64", "float32", "bfloat16", "float16", "int64")
+"""The dtypes that the tensors of a checkpoint can have."""
 INDEX_NAME = "index.json"
 NEWEST_NAME = "newest.json"
 CONTEXT_KEY = "context_len"

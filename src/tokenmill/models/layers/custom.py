@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from tokenmill.checkpoint import STORED_DTYPES
+from tokenmill.checkpoint_index import STORED_DTYPES
 from tokenmill.custom import blaming, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.models.attention import ForwardContext
@@ -77,7 +77,7 @@ def _check_tensors(kind: Layer, module: nn.Module) -> None:
         elif is_parameter and not value.requires_grad:
             what = "a parameter with requires_grad=False, which checkpoints would leave out"
             fix = "make it a buffer with register_buffer, or freeze it in optimizer.rules"
-        elif value.dtype not in STORED_DTYPES:
+        elif str(value.dtype).removeprefix("torch.") not in STORED_DTYPES:
             what = f"a tensor of {value.dtype}, which checkpoints do not hold"
             fix = "use float32 or int64" + ("" if is_parameter else ", or register it with persistent=False")
         else:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor, nn
 
-from tokenmill.checkpoint import STORED_DTYPES
+from tokenmill.checkpoint_index import STORED_DTYPES
 from tokenmill.custom import blaming, name_of, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.training.optimization.class_options import find_optimizer, options_of
@@ -55,11 +55,11 @@ def _probe(config: OptimizerConfig) -> OptimizerEntry:
             states = [ParameterUpdate(config, case[0]).state for case in cases]
             scales_decay = _scales_decay(config, cases[1])
     for name, tensor in states[1].items():
-        if tensor.dtype not in STORED_DTYPES:
+        if str(tensor.dtype).removeprefix("torch.") not in STORED_DTYPES:
             raise ConfigError(
                 f"{config.kind} has state of a dtype that checkpoints do not hold",
                 where=f"{source_of(cls.step)}: {name}",
-                expected=", ".join(map(str, STORED_DTYPES)),
+                expected=", ".join(STORED_DTYPES),
                 got=str(tensor.dtype),
             )
     return OptimizerEntry(
