@@ -20,7 +20,7 @@ QUOTA_SECONDS = 15.0
 REBOOT_SECONDS = 5.0
 SLURMCTLD_REBOOT_SECONDS = 90.0
 """Long enough for an alert, as the reboot of a real server is."""
-MAX_SLOW_SECONDS = 45.0
+MAX_ALERT_SECONDS = 45.0
 LOSS_SPIKE = "loss_spike"
 
 
@@ -48,6 +48,12 @@ class World:
         self.run.wait_for(f"a running {'gang' if name == 'train' else 'controller'}", is_running)
         assert found[0] is not None
         return found[0]
+
+
+def _await_alert(world: World, kind: str, began: float, host: str = "") -> None:
+    """Wait for the alert of a fault that stops no step, so that it cannot be taken for the next one's."""
+    with contextlib.suppress(StuckError):  # the row of the alert reports it
+        world.run.wait_for("an alert", lambda: world.webhook.find(kind, began, host=host), MAX_ALERT_SECONDS)
 
 
 # ranks and nodes
@@ -104,10 +110,7 @@ def slow_node(world: World) -> str:
     began = time.time()
     mark = world.run.world / "slow" / host
     mark.touch()
-    with contextlib.suppress(StuckError):  # the row of the alert reports it
-        world.run.wait_for(
-            "an alert", lambda: world.webhook.find("straggler", began, host=host), MAX_SLOW_SECONDS
-        )
+    _await_alert(world, "straggler", began, host)
     mark.unlink()
     return host
 
@@ -176,19 +179,23 @@ def slurmctld_reboot(world: World) -> str:
 def killed_controller(world: World) -> str:
     """The processes of the controller job are killed."""
     old = world.job("job")
+    began = time.time()
     world.run.hosts.administer("login", "scancel", "--full", "--signal=KILL", old.id)
     world.run.wait_for("a new controller", lambda: (world.run.running_job("job") or old).id != old.id)
+    _await_alert(world, "restart", began)
     return old.batch_host
 
 
 def controller_crash(world: World) -> str:
     """The node of the controller job loses its power."""
     old = world.job("job")
+    began = time.time()
     world.run.hosts.crash(old.batch_host)
     world.run.wait_for(
         "a new controller", lambda: (world.run.running_job("job") or old).batch_host != old.batch_host
     )
     world.run.hosts.boot(old.batch_host)
+    _await_alert(world, "restart", began)
     return old.batch_host
 
 

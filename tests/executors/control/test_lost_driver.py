@@ -1,14 +1,18 @@
 """A driver that dies with its login host gets an alert and a substitute; a silent scheduler gets an alert."""
 
 import json
+import threading
 import time
 
 import pytest
 from entries import SUPPORT, make_recipe
 
 from tokenmill.api.placement import PlacementOptions, save_placement
-from tokenmill.errors import IdentityError
+from tokenmill.errors import IdentityError, SubmissionError
+from tokenmill.executors.backends.slurm import client, controller
 from tokenmill.executors.backends.slurm.controller import controller_names
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.backends.slurm.supervisor.driver_watch import LOST_SECONDS, DriverWatch
 from tokenmill.executors.control import driver_lock
 from tokenmill.executors.control.driver_lock import lock_run, mark_substitute
@@ -89,7 +93,7 @@ def test_only_a_substitute_gives_way_to_a_users_driver(tmp_path, monkeypatch, is
     if is_substitute:
         mark_substitute(run)
     monkeypatch.setenv("SLURM_JOB_NAME", "tokenmill-job-0123abcd-c0")
-    with lock_run(run) as controller:
+    with lock_run(run) as substitute:
         monkeypatch.delenv("SLURM_JOB_NAME")
         monkeypatch.setattr(driver_lock.os, "getpid", driver_lock.os.getppid)  # as another process
         if not is_substitute:
@@ -97,7 +101,7 @@ def test_only_a_substitute_gives_way_to_a_users_driver(tmp_path, monkeypatch, is
                 pass
             return
         with lock_run(run), pytest.raises(IdentityError, match="has taken over"):
-            controller.check()
+            substitute.check()
     assert not (tmp_path / "substitute.json").exists()
 
 
@@ -112,3 +116,41 @@ def test_each_long_silence_of_the_scheduler_is_one_alert(tmp_path):
         outage.end()
         counts.append(sum(event.kind == "scheduler_outage" for event in read_events(str(tmp_path)).values()))
     assert counts == [0, 1, 2]
+
+
+def test_a_silence_during_a_submission_is_an_alert(fake_slurm, tmp_path, monkeypatch):
+    answers = iter([None, None, "7"])
+
+    def answer(*_):
+        if (text := next(answers, "7")) is None:
+            raise SubmissionError("squeue failed", got="Unable to contact slurm controller")
+        return text
+
+    monkeypatch.setattr(SlurmExecutor, "cluster_name", "lab")
+    monkeypatch.setattr(SlurmExecutor, "fitted_site", Site(name="lab"))
+    monkeypatch.setattr(SlurmExecutor, "controller_seconds", 600)
+    monkeypatch.setattr(client, "_sbatch", answer)
+    monkeypatch.setattr(client, "run_client", answer)
+    monkeypatch.setattr(client, "_PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr("tokenmill.executors.control.outage.SCHEDULER_ALERT_SECONDS", 0.0)
+    assert controller.start_controller(str(tmp_path), "job", SlurmExecutor(Site(name="lab"))) == "7"
+    assert [event.kind for event in read_events(str(tmp_path)).values()] == ["scheduler_outage"]
+
+
+def test_a_controller_that_starts_while_slurm_is_down_gets_its_standby_later(
+    fake_slurm, tmp_path, monkeypatch
+):
+    is_back = threading.Event()
+    is_submitted = threading.Event()
+
+    def are_pending(names):
+        if not is_back.is_set():
+            raise SubmissionError("squeue failed")
+        return False
+
+    monkeypatch.setattr(controller, "_are_pending", are_pending)
+    monkeypatch.setattr(controller, "_submit", lambda *_: is_submitted.set())
+    with SlurmExecutor(Site(name="lab", poll_seconds=0.01)).standby(str(tmp_path), "job", "7"):
+        assert not is_submitted.is_set()
+        is_back.set()
+        assert is_submitted.wait(60)

@@ -13,8 +13,8 @@ MAX_OUTAGE_SECONDS = 12 * 3600.0
 """Patience of a driver on a cluster, whose jobs may outlive the outage; it covers a night without staff."""
 MAX_LOCAL_OUTAGE_SECONDS = 120.0
 """Patience of a driver whose own processes do the work, and fail from the same errors."""
-SCHEDULER_ALERT_SECONDS = 60.0
-"""Silence of the scheduler from which it is an alert; a busy one misses single polls."""
+SCHEDULER_ALERT_SECONDS = 30.0
+"""Silence of the scheduler from which it is an alert; a busy one misses single polls, of up to 20 s."""
 _EPISODE_SECONDS = 120
 """The driver and the supervisors that meet an outage within one such period report it once."""
 _log = logging.getLogger("tokenmill.driver")

@@ -14,7 +14,7 @@ import re
 import shutil
 import subprocess
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
 from tokenmill.errors import QueueFullError, SubmissionError
@@ -48,13 +48,14 @@ _DEFAULTS = ("account", "partition", "qos", "reservation", "constraint", "wckey"
 _log = logging.getLogger("tokenmill.slurm")
 
 
-def submit(name: str, path: str, job: str) -> str:
+def submit(name: str, path: str, job: str, on_silence: Callable[[float], None] = lambda _: None) -> str:
     """Submit a script exactly once, whatever the controller does meanwhile; returns the job id.
 
     Args:
         name: the job's unique name at the scheduler.
         path: the script.
         job: name for messages.
+        on_silence: gets the monotonic time of each query that SLURM has left unanswered.
 
     Raises:
         QueueFullError: a limit on queued jobs is reached.
@@ -70,7 +71,7 @@ def submit(name: str, path: str, job: str) -> str:
             raise QueueFullError(
                 "SLURM takes no more jobs for now", where=f"job {job}", got=limit[0]
             ) from last
-        if job_id := _find_job(name):
+        if job_id := _find_job(name, on_silence):
             return job_id
         if not _NO_ANSWER.search(str(last)):
             break
@@ -148,25 +149,27 @@ def _parse_job_id(answer: str) -> str:
     raise SubmissionError("sbatch did not answer as expected", got=answer.strip() or "nothing")
 
 
-def _find_job(name: str) -> str:
+def _find_job(name: str, on_silence: Callable[[float], None]) -> str:
     """Id of the job with this name, or empty; polls until the controller answers, and then once more.
 
     The second poll is for a controller that hung and is still working through its backlog of submissions.
     """
     for pause in (0.0, _PAUSE_SECONDS):
         time.sleep(pause)
-        if ids := _query_with_retries(name).split():
+        if ids := _query_with_retries(name, on_silence).split():
             return ids[0]
     return ""
 
 
-def _query_with_retries(name: str) -> str:
+def _query_with_retries(name: str, on_silence: Callable[[float], None]) -> str:
     command = [*OWN_JOBS, "--states=all", f"--name={name}", "--format=%F"]
     deadline = time.monotonic() + ANSWER_SECONDS
     while True:
+        asked_at = time.monotonic()
         try:
             return run_client(command)
         except SubmissionError:
+            on_silence(asked_at)
             if time.monotonic() > deadline:
                 raise
             time.sleep(_PAUSE_SECONDS)

@@ -5,14 +5,15 @@ import hashlib
 import os
 import shlex
 import sys
+import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 from tokenmill import storage
 from tokenmill.environment import variable
-from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
+from tokenmill.errors import ConfigError, QueueFullError, SubmissionError, TokenmillError
 from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit, warn_once
 from tokenmill.executors.backends.slurm.script import (
     NAME_PREFIX,
@@ -24,6 +25,7 @@ from tokenmill.executors.backends.slurm.script import (
     with_site,
 )
 from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.failures import error_class
 from tokenmill.executors.frozen.snapshot import code_lines, read_frozen, snapshot_path
@@ -37,6 +39,8 @@ __all__ = ["cancel_controllers", "hand_over", "leave_gate", "with_standby"]
 
 MAX_STANDBYS = 10
 """Standbys in an hour after which the controller is taken to die of its own fault."""
+_STANDBY_POLLS = 6
+"""Polls between tries to queue a standby that SLURM has not taken, as while it is down."""
 NOTICE_SECONDS = 120
 """Notice before the time limit: enough to submit the successor while the scheduler is slow."""
 
@@ -146,7 +150,10 @@ def _submit(controller: Controller, executor: _Submitter, after: Sequence[str]) 
     intent |= {"is_standby": controller.is_standby}
     storage.write_atomic(storage.join(controller.url, "intent.json"), storage.dump_json(intent))
     storage.write_atomic(path, controller_script(controller, executor, after).encode())
-    job_id = submit(controller.name, str(storage.local_path(path)), f"{controller.kind} controller")
+    on_silence = SchedulerOutage(controller.run_url).note_silence
+    job_id = submit(
+        controller.name, str(storage.local_path(path)), f"{controller.kind} controller", on_silence
+    )
     receipt = {"job_id": job_id, "name": controller.name}
     storage.write_atomic(storage.join(controller.url, "receipt.json"), storage.dump_json(receipt))
     return job_id
@@ -162,16 +169,22 @@ def with_standby(run_url: str, kind: str, executor: _Submitter, job_id: str) -> 
     # A requeued controller finds its standby under the same name.
     token = hashlib.sha256(f"{storage.absolute(run_url)} {job_id}".encode()).hexdigest()[:8]
     standby = replace(_new_controller(run_url, kind, executor), token=token, is_standby=True)
-    try:
-        if _count_recent_standbys(run_url) >= MAX_STANDBYS:
-            warn_once(f"{MAX_STANDBYS} controllers have died within an hour, so this one has no standby")
-        elif not _are_pending([standby.name]):
-            _submit(standby, executor, [job_id])
-    except SubmissionError as error:
-        warn_once(f"the controller has no standby: {error.what}: {error.got}")
+
+    def queue_standby() -> bool:
+        try:
+            if _count_recent_standbys(run_url) >= MAX_STANDBYS:
+                warn_once(f"{MAX_STANDBYS} controllers have died within an hour, so this one has no standby")
+            elif not _are_pending([standby.name]):
+                _submit(standby, executor, [job_id])
+        except SubmissionError as error:
+            warn_once(f"the controller has no standby for now: {error.what}: {error.got}")
+            return False
+        return True
+
     is_needed = False
     try:
-        yield
+        with _retrying(queue_standby, _STANDBY_POLLS * executor.poll_seconds):
+            yield
     except BaseException as error:
         is_needed = isinstance(error, KeyboardInterrupt) or error_class(error) == "storage"
         raise
@@ -179,6 +192,25 @@ def with_standby(run_url: str, kind: str, executor: _Submitter, job_id: str) -> 
         if not is_needed:
             with contextlib.suppress(SubmissionError):  # it then finds nothing to do
                 cancel_jobs([standby.name])
+
+
+@contextlib.contextmanager
+def _retrying(attempt: Callable[[], bool], pause_seconds: float) -> Iterator[None]:
+    """Call ``attempt`` now and, until it returns True, again in the background while the block runs."""
+    is_over = threading.Event()
+
+    def retry() -> None:
+        while not is_over.wait(pause_seconds):
+            with contextlib.suppress(OSError, TokenmillError):  # the driver reports an outage of the storage
+                if attempt():
+                    return
+
+    if not attempt():
+        threading.Thread(target=retry, name="standby", daemon=True).start()
+    try:
+        yield
+    finally:
+        is_over.set()
 
 
 def _report_replacement(run_url: str, job_id: str) -> None:

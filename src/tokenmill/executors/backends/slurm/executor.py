@@ -49,6 +49,7 @@ from tokenmill.executors.backends.slurm.script import (
 from tokenmill.executors.backends.slurm.shape import count_needed_nodes, find_partitions, with_shape
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.backends.slurm.states import ends_of, obstacle_of, ran_out_of_memory
+from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.frozen.launches import LaunchCode
 from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch, Obstacle, record_intent
@@ -296,7 +297,7 @@ class SlurmExecutor:
         path = str(storage.local_path(storage.join(launch.url, f"chunk{chunk.number}.sbatch")))
         storage.write_atomic(path, self.script(launch, chunk, previous).encode())
         try:
-            job_id = submit(name, path, job.name)
+            job_id = submit(name, path, job.name, SchedulerOutage(launch.folder.run_url).note_silence)
         except QueueFullError as error:
             warn_once(f"job {job.name} gets fewer tasks, or waits for room in the queue: {error.got}")
             if job.layout == "gang" or chunk.num_tasks == 1 or launch.after:
