@@ -55,12 +55,12 @@ def in_thread(action: Any) -> threading.Thread:
 def test_the_shard_of_a_killed_task_is_taken_over_in_the_same_launch(
     text_folder: Path, tmp_path: Path
 ) -> None:
-    recipe = only_upper(make_recipe(text_folder, shards=8, seconds=0.3))
+    flag = tmp_path / "flag"
+    recipe = only_upper(make_recipe(text_folder, shards=8, seconds=0.3, kill_flag=str(flag)))
     run_recipe(recipe, str(tmp_path / "reference"), LocalExecutor())
     run = tmp_path / "run"
-    killer = in_thread(lambda: os.kill(wait_for_workers(run, 2)[0], signal.SIGKILL))
+    flag.touch()  # a signal from outside could come between two attempts
     run_recipe(recipe, str(run), ProcessesExecutor(3))
-    killer.join()
     folder = folder_of(run)
     assert outputs(run) == outputs(tmp_path / "reference")
     assert len(folder.launch_order()) == 1
@@ -297,6 +297,31 @@ def test_of_many_tasks_a_few_wait(tmp_path: Path) -> None:
     assert sum(stay(3)) == 3
     assert stay(100) == [True] * MAX_STANDBY_TASKS + [False] * (20 - MAX_STANDBY_TASKS)
     assert folder.launch_order() == []
+
+
+def test_two_tasks_that_finish_together_do_not_both_leave(tmp_path: Path, monkeypatch: Any) -> None:
+    folder = JobFolder(str(tmp_path))
+    job = Job(name="j", entry="entries.numbered", sharding=Sharding(mode="count", count=1))
+    folder.write_job(job, "0" * 64, {})
+    with Heartbeat(folder, "one", 2, "here"):  # this task ends without its shard
+        folder.lease("one", 0, {"task": 2})
+    count = _ArrayTask._has_enough_standby
+
+    def work(index: int) -> None:
+        with Heartbeat(folder, "one", index, "here") as heartbeat:
+            place = TaskPosition(launch="one", index=index, num_tasks=3)
+            _ArrayTask(folder, place, Stop(), heartbeat).run(None)
+
+    def count_after_the_other(task: _ArrayTask, num_held: int) -> bool:
+        """Task 1 decides while task 0 is about to, and task 0 then leaves."""
+        if task._place.index == 0:
+            work(1)
+            return True
+        return count(task, num_held)
+
+    monkeypatch.setattr(_ArrayTask, "_has_enough_standby", count_after_the_other)
+    work(0)
+    assert folder.done() == {0}
 
 
 def test_a_task_that_leaves_takes_over_the_shards_of_dead_ones(tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """Entries and a recipe for tests of the executors: small, real jobs over text lines."""
 
+import contextlib
 import json
 import os
 import signal
@@ -65,9 +66,10 @@ def _misbehave(config: UpperConfig, lines: list[str]) -> None:
         raise MemoryError("the task has too little")
     if config.deadly_on in lines:
         os.kill(os.getpid(), signal.SIGKILL)
-    if config.kill_flag and Path(config.kill_flag).exists():
-        Path(config.kill_flag).unlink()
-        os.kill(os.getpid(), signal.SIGKILL)
+    if config.kill_flag:
+        with contextlib.suppress(FileNotFoundError):  # only one attempt can remove it
+            Path(config.kill_flag).unlink()
+            os.kill(os.getpid(), signal.SIGKILL)
     if config.slow_flag and Path(config.slow_flag).exists():
         Path(config.slow_flag).unlink(missing_ok=True)
         time.sleep(config.slow_seconds)

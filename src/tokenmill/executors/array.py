@@ -199,7 +199,8 @@ class _ArrayTask:
         """Watch the unfinished shards, and take over abandoned ones and stragglers."""
         observer = Observer(self._folder, self._place.launch, self._folder.job.resources.lease_seconds)
         plan = self._folder.ensure_plan()
-        self._heartbeat.idle()
+        # It reports itself as idle only once it stays, or two tasks would each leave the work to the other.
+        self._heartbeat.busy()
         observer.set_clock(self._place.index)
         pause = MIN_PAUSE_SECONDS
         is_first = True
@@ -209,6 +210,8 @@ class _ArrayTask:
                 if self._rescue(observer, unfinished):
                     continue
                 return
+            if is_first:
+                self._heartbeat.idle()
             is_first = False
             held = observer.held(unfinished)
             if all(is_suspect(one) for one in held):
