@@ -65,6 +65,22 @@ def test_the_alert_has_the_command_if_no_controller_can_be_submitted(tmp_path):
     assert f"Type `tokenmill resume {tmp_path} --controller job`" in event.text
 
 
+def test_of_several_gangs_only_the_first_submits_a_substitute(tmp_path, monkeypatch):
+    commands = []
+    monkeypatch.setattr("subprocess.Popen", lambda command, **_: commands.append(command))
+    mark_substitute(str(tmp_path))  # the mark for an earlier driver does not count
+    mark = (tmp_path / "substitute.json").read_bytes()
+    leave_heartbeat(tmp_path)
+    (tmp_path / "substitute.json").write_bytes(mark)
+    clock = Clock()
+    watches = [DriverWatch(str(tmp_path), clock) for _ in range(3)]
+    for _ in range(2):
+        for watch in watches:
+            watch.poll()
+        clock.now += LOST_SECONDS
+    assert len(commands) == 1
+
+
 @pytest.mark.parametrize("case", ["released", "controller", "outage", "renewed"])
 def test_no_other_driver_is_replaced(tmp_path, case):
     clock = Clock()

@@ -25,7 +25,7 @@ from tokenmill.errors import IdentityError, InputError, TokenmillError
 from tokenmill.executors.leases import machine_id, start_time
 from tokenmill.executors.run_state import DRIVER_SILENCE_SECONDS, driver_of
 
-__all__ = ["DriverLock", "abandoned_lock", "mark_substitute"]
+__all__ = ["DriverLock", "abandoned_lock", "mark_substitute", "newest_epoch"]
 
 MAX_BRIEF_SECONDS = 30.0
 """Time for which a gate, or a command with --detach, is waited for."""
@@ -72,9 +72,18 @@ def abandoned_lock(run_url: str) -> dict[str, Any] | None:
     return heartbeat if driver_of(run_url) is None else None
 
 
-def mark_substitute(run_url: str) -> None:
-    """Record that the next controllers were not asked for, so that a user's driver may replace them."""
-    storage.write_atomic(_substitute_url(run_url), storage.dump_json({"epoch": newest_epoch(run_url)}))
+def mark_substitute(run_url: str) -> bool:
+    """Record that the next controllers were not asked for, so that a user's driver may replace them.
+
+    Returns False if that is recorded for the newest driver already, by the supervisor of another gang.
+    """
+    url, mark = _substitute_url(run_url), {"epoch": newest_epoch(run_url)}
+    if storage.publish_once(url, storage.dump_json(mark)):
+        return True
+    if storage.read_json(url) == mark:
+        return False
+    storage.write_atomic(url, storage.dump_json(mark))
+    return True
 
 
 def _substitute_url(run_url: str) -> str:

@@ -50,8 +50,10 @@ class DriverWatch:
         if self._unrecorded is not None and record_event(self._run_url, self._unrecorded):
             self._unrecorded = None
         if driver_to_replace := self._find_lost_driver():
-            mark_substitute(self._run_url)
+            is_first = mark_substitute(self._run_url)
             self._replaced_epoch = driver_to_replace["epoch"]
+            if not is_first:
+                return
             command = [sys.executable, "-m", "tokenmill.cli", "drive", self._run_url]
             command += ["--controller", "job", "--detach"]
             self._submitter = subprocess.Popen(command, stdin=subprocess.DEVNULL), driver_to_replace
