@@ -19,6 +19,7 @@ from tokenmill import cli, storage
 from tokenmill.api.notifications import Notifier, NotifyOptions
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import Driver
+from tokenmill.executors.control.driver_lock import lock_run
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.run_state import recipe_status
 from tokenmill.executors.secrets import Redactor
@@ -111,6 +112,23 @@ def test_a_failed_run_says_why(world, webhook):
     assert value["state"] == "failed"
     assert value["failures"][0].startswith("split: shards 0, 1, 2: StorageError: a forbidden word")
     assert "\n" not in value["failures"][0]
+
+
+def test_a_driver_that_was_replaced_does_not_announce_the_end(world, webhook, monkeypatch):
+    url, received = webhook
+
+    def give_way(driver):
+        if not ticks:
+            ticks.append(driver)
+            return True
+        with lock_run(str(world / "run"), is_brief=True):  # as by resume --detach, which is soon gone
+            pass
+        driver._lock.check()
+
+    ticks = []
+    monkeypatch.setattr(Driver, "tick", give_way)
+    assert "has taken over" in run("--notify", url).output
+    assert received == []
 
 
 def test_a_notice_that_nobody_takes_is_no_error(world, monkeypatch):

@@ -11,6 +11,7 @@ from tokenmill.cli import app
 from tokenmill.errors import DivergenceError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.run_state import folders_of, refuse_swept
+from tokenmill.operations import notify
 
 RATE = "jobs.train.config.rate"
 
@@ -131,3 +132,10 @@ def test_the_run_fails_if_a_job_needs_the_member_that_diverged(sweep):
     sweep.jobs["evaluate"]["inputs"] = {"train-*": "train-*.metrics"}
     assert sweep.start("1,100").exit_code == 1
     assert sweep.rows[0] == ("train-rate1", 2.0, "complete", True)
+
+
+def test_the_end_is_announced_though_a_member_has_diverged(sweep, monkeypatch):
+    states = []
+    monkeypatch.setattr(notify, "send_all", lambda channels, notice, *_: states.append(notice.state))
+    sweep.start("1,100", "--notify", "mailto:me@example.org")
+    assert states == ["complete"]

@@ -16,9 +16,10 @@ from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, IdentityError, JobError, TokenmillError
 from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.control.driver_lock import newest_epoch
 from tokenmill.executors.events import Event
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.run_state import JobStatus, driver_of, read_run
+from tokenmill.executors.run_state import JobStatus, read_run
 from tokenmill.executors.secrets import Redactor
 from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.alerts.relay import Relay
@@ -198,6 +199,8 @@ class Notifier:
         self._statuses: Sequence[JobStatus] = ()
         self._views: Sequence[JobView] = ()
         self._warned = False
+        self._epoch = 0
+        """Number of the driver that this object follows; 0 if it is not known."""
 
     def __enter__(self) -> Self:
         # a filter, since a handler would stop Python from printing the driver's other warnings
@@ -208,8 +211,9 @@ class Notifier:
         _driver_log.removeFilter(self._divert_event)
         is_interrupted = isinstance(error, KeyboardInterrupt)
         self._relay.close(_INTERRUPTED_FLUSH_SECONDS if is_interrupted else _FLUSH_SECONDS)
-        is_over = error is not None or all(status.state == "complete" for status in self._statuses)
-        is_replaced = isinstance(error, IdentityError) and driver_of(self._run_url) is not None
+        is_over = error is not None or self._state() == "complete"
+        # The successor may have detached already, so its claim counts and not its heartbeat.
+        is_replaced = isinstance(error, IdentityError) and 0 < self._epoch < newest_epoch(self._run_url)
         if self._statuses and is_over and not (is_interrupted or is_replaced):
             self._notify_of_end(error)
 
@@ -261,6 +265,10 @@ class Notifier:
     def _read_run(self) -> None:
         with contextlib.suppress(TokenmillError, OSError):  # the notification does without it
             self._run = self._run or read_run(self._run_url)
+            self._epoch = self._epoch or newest_epoch(self._run_url)
+
+    def _state(self) -> str:
+        return state_of_run(self._run_url, {status.name: status.state for status in self._statuses})
 
     def _print_event(self, event: Event) -> None:
         line = event_line(replace(event, text=self.redactor.text(event.text)))
@@ -273,7 +281,7 @@ class Notifier:
             return
         from tokenmill.operations import notify
 
-        state = state_of_run(self._run_url, {status.name: status.state for status in self._statuses})
+        state = self._state()
         failures = [
             f"{status.name}: {status.message or status.state}".replace("\n", " ")
             for status in self._statuses
