@@ -33,6 +33,16 @@ class NeedsHost(Background):
 class Unrecorded(Background):
     def launch(self, launch):
         pass
+
+class RecordsItsName(Background):
+    def launch(self, launch):
+        record_intent(launch, self.name)
+
+    def live(self, launches):
+        return {each.token for each in launches}
+
+    def cancel(self, launches):
+        Path(launches[0].url, "cancelled").touch()
 """
 
 
@@ -99,6 +109,12 @@ def test_a_wrong_class_is_refused_before_anything_is_written(options, message):
 def test_missing_capabilities_and_records_are_named(run):
     assert "RunsControllers" in invoke("resume", run, "--executor", NAME, "--controller", "job", code=1)
     assert "record_intent" in invoke("resume", run, "--executor", "background.Unrecorded", code=1)
+
+
+def test_an_executor_that_records_only_its_name_is_asked_to_cancel(run):
+    invoke("resume", run, "--executor", "background.RecordsItsName", "--detach")
+    invoke("cancel", run)
+    assert len(list(run.glob("jobs/*/submissions/*/cancelled"))) == 1
 
 
 def test_only_the_back_end_asks_whether_an_executor_is_slurms():

@@ -31,8 +31,9 @@ class Queue:
         self._is_live = False
         self._pending: Mapping[str, str] = {}
         placement = load_placement(run_dir, PlacementOptions())
-        if executor_class(placement.executor).queues:
-            self._executor = observing_executor(run_dir, PlacementOptions())
+        if getattr(executor_class(placement.executor), "queues", True):  # a constructor may set it
+            executor = observing_executor(run_dir, PlacementOptions())
+            self._executor = executor if executor.queues else None
 
     def is_active(self) -> bool:
         """True if the run has a driver or queued tasks, or is incomplete and the queue is unknown."""

@@ -106,12 +106,18 @@ def _cancel_launches(run_url: str, executor: Executor, folders: Sequence[JobFold
         launch
         for folder in folders
         for launch in launches_of(folder)
-        if launch.token not in recorded and is_queued(folder, launch.token) == executor.queues
+        if launch.token not in recorded and _can_find(executor, folder, launch.token)
     ]
     live = executor.live(launches)
     if live is None:
         raise _no_answer(run_url)
     executor.cancel([launch for launch in launches if launch.token in live])
+
+
+def _can_find(executor: Executor, folder: JobFolder, launch: str) -> bool:
+    """An executor that has recorded only its name has not said whether it queues."""
+    is_own = folder.intent(launch).get("executor") == executor.name
+    return is_own or is_queued(folder, launch) == executor.queues
 
 
 class _Cancellation:
