@@ -212,8 +212,12 @@ def format_value(value: Any, where: str) -> str:
     if isinstance(value, Mapping):
         pairs = (f"{format_value(key, where)}: {format_value(item, where)}" for key, item in value.items())
         return f"{{{', '.join(pairs)}}}"
-    if isinstance(value, Iterable):
-        return f"[{', '.join(format_value(item, where) for item in value)}]"
+    if hasattr(value, "tolist"):  # NumPy's booleans, arrays and tensors
+        return format_value(value.tolist(), where)
+    if isinstance(value, Iterable) and not isinstance(value, bytes):
+        items = [format_value(item, where) for item in value]
+        # The order of a set differs between processes, and with it would the identity of a job.
+        return f"[{', '.join(sorted(items) if isinstance(value, set | frozenset) else items)}]"
     expected = "numbers, texts, lists or mappings"
     raise ConfigError("a recipe cannot hold this value", where=where, expected=expected, got=repr(value))
 

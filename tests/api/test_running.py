@@ -192,11 +192,20 @@ def test_an_override_keeps_its_value(value):
     assert config.parse_override(text) == (("jobs", "a", "config", "b"), value)
 
 
+def test_a_set_has_one_order_and_numpys_booleans_are_values():
+    assert override_texts({"a": set("gfedcba"), "b": np.array([True, False]), "c": np.True_}) == [
+        f"a={json.dumps(list('abcdefg'))}",
+        "b=[true, false]",
+        "c=true",
+    ]
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
         ({"overrides": "jobs.fit.config.rate=1"}, "not overrides"),
         ({"overrides": {"jobs.fit.config.rate": object()}}, "cannot hold this value"),
+        ({"overrides": {"jobs.fit.config.rate": b"1"}}, "cannot hold this value"),
         ({"overrides": {"jobs.fit.config.rat": 1}}, "rate"),
         ({"sweep": ["a"]}, "not a sweep"),
         ({"executer": "local"}, "executor"),
