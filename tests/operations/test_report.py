@@ -371,6 +371,17 @@ def test_job_graph_places_parents_left_of_children():
     assert x["in"] < x["a"] < x["b"] < x["c"]
     assert x["late"] == x["b"]
     assert drawn.count('class="edge"') == 5
+    assert ">a-very-long-…<" in drawn
+
+
+def test_job_graph_shows_whole_names_that_begin_alike():
+    names = ["train-rate0_001-seed1", "train-rate0_001-seed2"]
+    jobs = [{"name": name, "state": "complete", "note": "", "parents": ["in"]} for name in names]
+    drawn = svg.job_graph(jobs, ["in"])
+    assert re.findall(r">(train[^<:]*)</text>", drawn) == names
+    boxes = [tuple(map(int, each)) for each in re.findall(r'<rect [^>]*x="(\d+)"[^>]* width="(\d+)"', drawn)]
+    assert sum(boxes[0]) < boxes[1][0]
+    assert boxes[1][1] > 7 * len(names[0])
 
 
 def test_timeline_of_overlapping_attempts():

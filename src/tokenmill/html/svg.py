@@ -24,7 +24,9 @@ _PLOT_WIDTH = 480.0
 _PLOT_HEIGHT = 260
 _LEGEND_PITCH = 16
 _NODE = 100.0
-_PITCH = 122.0
+_GAP = 22.0
+_NUM_LETTERS = 13
+_LETTER_WIDTH = 7.0
 _TIME_WIDTH, _TIME_HEIGHT = 1000, 24
 """Size of a row of the timeline, in units that the page stretches."""
 _MIN_BAND = 4
@@ -160,28 +162,39 @@ def job_graph(jobs: Sequence[Mapping[str, Any]], inputs: Sequence[str]) -> str:
         )
     for name in used:  # an input is drawn beside its first reader
         column[name] = min(column[job["name"]] for job in jobs if name in job["parents"]) - 1
+    num_letters = _count_letters(list(column))
+    box = max(_NODE, _LETTER_WIDTH * num_letters + 8)
     rows: dict[int, int] = {}
     at: dict[str, tuple[float, float]] = {}
     for name in [*used, *(job["name"] for job in jobs)]:
         row = rows.get(column[name], 0)
         rows[column[name]] = row + 1
-        at[name] = (8 + column[name] * _PITCH, 40 + row * 64.0)
+        at[name] = (8 + column[name] * (box + _GAP), 40 + row * 64.0)
     tallest = max(rows.values())
     at = {name: (x, y + (tallest - rows[column[name]]) * 32.0) for name, (x, y) in at.items()}
-    parts = [_edge(at[parent], at[job["name"]]) for job in jobs for parent in job["parents"]]
-    parts += [_node(name, "recipe input", "input", at[name], "") for name in used]
-    parts += [
-        _node(job["name"], job["note"], job["state"], at[job["name"]], f"#job-{job['name']}") for job in jobs
-    ]
-    width = max(x for x, _ in at.values()) + _NODE + 8
+    parts = [_edge(at[parent], at[job["name"]], box) for job in jobs for parent in job["parents"]]
+    nodes = [(name, "recipe input", "input", "") for name in used]
+    nodes += [(job["name"], job["note"], job["state"], f"#job-{job['name']}") for job in jobs]
+    parts += [_node(*node, at[node[0]], box, num_letters) for node in nodes]
+    width = max(x for x, _ in at.values()) + box + 8
     return drawing(width, 40 + tallest * 64.0, parts, "job graph")
 
 
-def _edge(start: Point, end: Point) -> str:
+def _count_letters(names: Sequence[str]) -> int:
+    """Return the letters of a name that a node shows: all, if names would look alike when they are cut."""
+    is_distinct = len({_cut(name, _NUM_LETTERS) for name in names}) == len(names)
+    return _NUM_LETTERS if is_distinct else max(map(len, names))
+
+
+def _cut(name: str, num_letters: int) -> str:
+    return name if len(name) <= num_letters else f"{name[: num_letters - 1]}…"
+
+
+def _edge(start: Point, end: Point, box: float) -> str:
     (x1, y1), (x2, y2) = start, end
-    x1, y1, y2 = x1 + _NODE, y1 + 24, y2 + 24
-    bend = (_PITCH - _NODE) / 2
-    if x2 - x1 > _PITCH - _NODE and y1 == y2:  # passes over a column: go around its node
+    x1, y1, y2 = x1 + box, y1 + 24, y2 + 24
+    bend = _GAP / 2
+    if x2 - x1 > _GAP and y1 == y2:  # passes over a column: go around its node
         high = y1 - 60
         return (
             f'<path class="edge" d="M{x1 - 20:.0f} {y1 - 24:.0f} C{x1:.0f} {high:.0f} {x2:.0f} {high:.0f}'
@@ -193,14 +206,13 @@ def _edge(start: Point, end: Point) -> str:
     )
 
 
-def _node(name: str, note: str, state: str, place: Point, link: str) -> str:
+def _node(name: str, note: str, state: str, link: str, place: Point, box: float, num_letters: int) -> str:
     x, y = place
-    shown = name if len(name) <= 13 else f"{name[:12]}…"
     body = (
-        f'<rect class="node {state}" x="{x:.0f}" y="{y:.0f}" width="{_NODE:.0f}" height="48" rx="8"/>'
+        f'<rect class="node {state}" x="{x:.0f}" y="{y:.0f}" width="{box:.0f}" height="48" rx="8"/>'
         f"<title>{escape(name)}: {escape(state)}</title>"
-        + text(x + _NODE / 2, y + 21, shown, "name middle")
-        + text(x + _NODE / 2, y + 38, note, "tick middle")
+        + text(x + box / 2, y + 21, _cut(name, num_letters), "name middle")
+        + text(x + box / 2, y + 38, note, "tick middle")
     )
     return f'<a href="{escape(link)}">{body}</a>' if link else f"<g>{body}</g>"
 
