@@ -228,6 +228,8 @@ class Kind:
     """None: the fault is in the data."""
     alerts: tuple[str, ...]
     """Each must arrive; ``a|b``: one of the two."""
+    keeps_gang: bool = False
+    """The gang must train on, in the same attempt."""
     is_repeated: bool = False
     """It is short enough to fill the plan."""
     num_steps: int = 30
@@ -245,8 +247,10 @@ KINDS = {
     "storage_away": Kind(inject=storage_away, alerts=("storage_outage",), num_steps=170),
     "full_quota": Kind(inject=full_quota, alerts=("low_disk|storage_outage",)),
     "changed_source": Kind(inject=changed_source, alerts=("code_changed",)),
-    "login_reboot": Kind(inject=login_reboot, alerts=("driver_lost",), num_steps=180),
-    "slurmctld_reboot": Kind(inject=slurmctld_reboot, alerts=("scheduler_outage",), num_steps=260),
+    "login_reboot": Kind(inject=login_reboot, alerts=("driver_lost",), keeps_gang=True, num_steps=180),
+    "slurmctld_reboot": Kind(
+        inject=slurmctld_reboot, alerts=("scheduler_outage",), keeps_gang=True, num_steps=260
+    ),
     "killed_controller": Kind(inject=killed_controller, alerts=("restart",), num_steps=80),
     "controller_crash": Kind(inject=controller_crash, alerts=("restart",), num_steps=80),
     "time_limit": Kind(inject=time_limit, alerts=("restart",), num_steps=100),
