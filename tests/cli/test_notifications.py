@@ -123,7 +123,7 @@ def test_a_driver_that_was_replaced_does_not_announce_the_end(world, webhook, mo
             return True
         with lock_run(str(world / "run"), is_brief=True):  # as by resume --detach, which is soon gone
             pass
-        driver._lock.check()
+        return driver._lock.check()
 
     ticks = []
     monkeypatch.setattr(Driver, "tick", give_way)

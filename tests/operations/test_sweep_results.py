@@ -7,11 +7,13 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+import tokenmill
+from tokenmill.api.notifications import Notifier
 from tokenmill.cli import app
 from tokenmill.errors import DivergenceError, InputError
+from tokenmill.executors.gangs.logged_steps import write_diverged_steps
 from tokenmill.executors.job import Task
 from tokenmill.executors.run_state import folders_of, refuse_swept
-from tokenmill.operations import notify
 
 RATE = "jobs.train.config.rate"
 
@@ -26,6 +28,7 @@ def train(config: Options, task: Task) -> None:
     if config.rate < 0:
         raise InputError("no divergence")
     if config.rate >= 100:
+        write_diverged_steps(task, [{"step": 1, "loss": 5.0}, {"step": 2, "loss": 6.0}])
         raise DivergenceError("the loss is not finite")
     last = None if config.rate == 50 else 1.0 + abs(config.rate - 2)
     with task.output("metrics/metrics.jsonl") as file:
@@ -96,6 +99,8 @@ def test_a_member_that_diverges_is_a_row_and_the_run_is_complete(sweep):
     lines = sweep.report["sweep"]["figures"][1]["lines"]
     assert lines["train-rate1"] == [[1, 5.0], [2, 2.0]]
     assert lines["train-rate20 (off the plot, up to 19)"] == [[1, 5.0]]
+    assert lines["train-rate100 (diverged)"] == [[1, 5.0], [2, 6.0]]
+    assert [row["loss"] for row in tokenmill.open_run(sweep.run).metrics("train-rate100")] == [5.0, 6.0]
     assert "Sweep of train" in (sweep.run / "report.html").read_text()
     assert invoke("status", sweep.run, "--quiet").output == "complete\n"
     assert invoke("resume", sweep.run).exit_code == 0
@@ -136,6 +141,29 @@ def test_the_run_fails_if_a_job_needs_the_member_that_diverged(sweep):
 
 def test_the_end_is_announced_though_a_member_has_diverged(sweep, monkeypatch):
     states = []
-    monkeypatch.setattr(notify, "send_all", lambda channels, notice, *_: states.append(notice.state))
-    sweep.start("1,100", "--notify", "mailto:me@example.org")
+    monkeypatch.setattr(Notifier, "_notify_of_end", lambda self, error: states.append(self._state()))
+    sweep.start("1,100")
     assert states == ["complete"]
+
+
+def evaluated(config: Options, task: Task) -> None:
+    """The rate 2 diverges with the last update, and the rate 3 before its first evaluation."""
+    if config.rate == 3:
+        write_diverged_steps(task, [{"step": 1, "loss": 5.0, "heldout_loss": None}])
+        raise DivergenceError("the loss is not finite")
+    losses = [4.0, 3.0] if config.rate == 1 else [2.0, None]
+    with task.output("metrics/metrics.jsonl") as file:
+        for step, loss in enumerate(losses, 1):
+            record = {"step": step, "loss": 5.0, "heldout_loss": loss, "heldout_sequences": 8}
+            file.write(json.dumps(record).encode() + b"\n")
+
+
+def test_a_member_without_a_last_heldout_loss_has_a_curve_and_no_rank(sweep):
+    sweep.jobs = {"train": sweep.jobs["train"] | {"entry": f"{__name__}.evaluated"}}
+    sweep.start("1,2,3")
+    assert [(row[1], row[2]) for row in sweep.rows] == [(3.0, "complete"), *[(None, "diverged")] * 2]
+    assert sweep.report["sweep"]["figures"][1]["lines"] == {
+        "train-rate1": [[1, 4.0], [2, 3.0]],
+        "train-rate2 (diverged)": [[1, 2.0]],
+        "train-rate3 (diverged; its training loss)": [[1, 5.0]],
+    }

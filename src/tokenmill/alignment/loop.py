@@ -20,6 +20,8 @@ from tokenmill.alignment.result import TunedWeights, local_parameters
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import Role, adopt_checkpoint, merged_weights, owned, write_weights
+from tokenmill.errors import DivergenceError
+from tokenmill.executors.gangs.logged_steps import write_diverged_steps
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.parallel.collectives import gather_objects
@@ -131,6 +133,9 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
                 raise
             if step % config.checkpoint_every_steps == 0 and step < method.num_steps:
                 saver.save(step)
+    except DivergenceError:
+        write_diverged_steps(task, saver.progress.metrics)
+        raise
     finally:
         saver.watch.status.write()
         monitor.close()

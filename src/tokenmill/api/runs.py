@@ -1,6 +1,5 @@
 """``tokenmill.open_run``: the state, metrics and outputs of a run, read from its folder."""
 
-import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -11,6 +10,7 @@ from tokenmill.api.arguments import PathLike, path_text
 from tokenmill.api.placement import redactor_of
 from tokenmill.checkpoint_index import list_steps, read_metrics
 from tokenmill.errors import InputError
+from tokenmill.executors.gangs.logged_steps import read_logged_steps
 from tokenmill.executors.inputs.other_runs import find_result
 from tokenmill.executors.ledger import JobFolder, input_files
 from tokenmill.executors.quota.marks import released_ports
@@ -159,9 +159,8 @@ def _format_outputs_call(result: str) -> str:
 
 
 def _read_rows(folder: JobFolder) -> list[dict[str, Any]]:
-    """Return the records of a job's port ``metrics``, or those that its checkpoints cover so far."""
-    if (manifest := folder.manifest()) is None:
-        progress = folder.at("progress")
-        return read_metrics(progress, last_step=max(steps)) if (steps := list_steps(progress)) else []
-    urls = [folder.at(one["path"]) for one in manifest["outputs"] if one["name"] == "metrics/metrics.jsonl"]
-    return [json.loads(line) for url in urls for line in storage.read_bytes(url).splitlines()]
+    """Return the records of a job that has ended, or those that its checkpoints cover so far."""
+    if (records := read_logged_steps(folder)) or folder.manifest() is not None:
+        return records
+    progress = folder.at("progress")
+    return read_metrics(progress, last_step=max(steps)) if (steps := list_steps(progress)) else []

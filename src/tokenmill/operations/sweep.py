@@ -4,13 +4,13 @@ They are read from the job folders whenever they are shown. So they wait for no 
 ranks the same jobs.
 """
 
-import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.executors.gangs.logged_steps import read_logged_steps
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.sweep import Sweep, SweptJob, recorded_sweep
 from tokenmill.executors.run_state import diverged_jobs, folders_of, read_run
@@ -104,24 +104,28 @@ def _read_groups(run_url: str, sweep: Sweep, states: Mapping[str, str]) -> dict[
 
 def _read_copy(name: str, job: SweptJob, state: str, folder: JobFolder) -> _Copy:
     """Read the counters, the scores in the port ``results`` and the last values in the port ``metrics``."""
+    records = read_logged_steps(folder)
     if (manifest := folder.manifest()) is None:
-        return _Copy(name=name, job=job, state=state)
+        return _Copy(name=name, job=job, state=state, records=records)
     urls = {output["name"]: folder.at(output["path"]) for output in manifest["outputs"]}
-    urls = {key: url for key, url in urls.items() if key.startswith(("metrics/", "results/"))}
+    urls = {key: url for key, url in urls.items() if key.startswith("results/")}
     urls = {key: url for key, url in urls.items() if storage.exists(url)}  # a port may be released
     numbers = dict(manifest["counters"])
     # A job that evaluates several checkpoints has a file for each step, and the last one counts.
-    if results := sorted(key for key in urls if key.startswith("results/") and key.endswith(".json")):
+    if results := sorted(key for key in urls if key.endswith(".json")):
         numbers |= _read_scores(urls[results[-1]])
-    records = []
-    if url := urls.get("metrics/metrics.jsonl"):
-        records = [json.loads(line) for line in storage.read_bytes(url).splitlines()]
     for record in records:
         numbers |= {key: value for key, value in record.items() if _is_finite(value)}
     # A training whose guard skips any number of steps is complete, but its earlier values mean nothing.
-    if records and None in (records[-1].get("loss", 0.0), records[-1].get("gradient_norm", 0.0)):
+    if records and _ends_without_numbers(records[-1]):
         return _Copy(name=name, job=job, state="diverged", records=records)
     return _Copy(name=name, job=job, state=state, numbers=numbers, records=records)
+
+
+def _ends_without_numbers(last: Mapping[str, Any]) -> bool:
+    """Return whether loss or gradient of the last step, or the held-out loss after it, is not finite."""
+    names = ["loss", "gradient_norm", *["heldout_loss"] * ("heldout_sequences" in last)]
+    return not all(_is_finite(last.get(name, 0.0)) for name in names)
 
 
 def _read_scores(url: str) -> dict[str, float]:
@@ -191,7 +195,7 @@ def _add_curves(report: Report, copies: Sequence[_Copy], metric: str) -> None:
     """Plot the metric of the copies of a training over steps; their loss if the metric has no curve."""
     has_curve = any(len(_points(copy, metric)) > 1 for copy in copies)
     name = metric if has_curve else "loss"
-    lines = {copy.name: points for copy in copies if (points := _points(copy, name))}
+    lines = {label: points for label, points in (_curve(copy, name) for copy in copies) if points}
     if not lines:
         return
     title = f"Curves of {copies[0].job.origin}"
@@ -202,6 +206,16 @@ def _add_curves(report: Report, copies: Sequence[_Copy], metric: str) -> None:
         first_losses = [points[0][1] for copy in copies if (points := _points(copy, "loss"))]
         lines = _cut_rising(lines, _MAX_RISE * max(first_losses, default=math.inf))
     report.series(title, x_label="step", y_label=name, lines=lines)
+
+
+def _curve(copy: _Copy, name: str) -> tuple[str, list[list[float]]]:
+    """Return the label and the points of a copy's line."""
+    points = _points(copy, name)
+    if copy.state != "diverged":
+        return copy.name, points
+    if not points and name == "heldout_loss":  # it has diverged before the first evaluation
+        return f"{copy.name} (diverged; its training loss)", _points(copy, "loss")
+    return f"{copy.name} (diverged)", points
 
 
 def _cut_rising(lines: Mapping[str, list[list[float]]], limit: float) -> dict[str, list[list[float]]]:

@@ -10,6 +10,8 @@ from typing import Any
 
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Checkpoint, State
+from tokenmill.errors import DivergenceError
+from tokenmill.executors.gangs.logged_steps import write_diverged_steps
 from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.object_store.names import FileRange
@@ -183,6 +185,9 @@ class _TrainingLoop:
             while step < config.num_steps:
                 step = self._step(step + 1)
             self._comparison.report()
+        except DivergenceError:
+            write_diverged_steps(self._task, self._checkpointer.metrics)
+            raise
         finally:
             self._checkpointer.close()
             self._watch.status.write()

@@ -1,0 +1,38 @@
+"""The logged steps of a training, a JSON line for each.
+
+metrics/metrics.jsonl       the output of a training that is complete
+progress/diverged.jsonl     written by one that has diverged, and so has no outputs
+"""
+
+import contextlib
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import StorageError
+from tokenmill.executors.job import Task
+from tokenmill.executors.ledger import JobFolder
+
+__all__ = ["read_logged_steps", "write_diverged_steps"]
+
+_DIVERGED = "diverged.jsonl"
+
+
+def write_diverged_steps(task: Task, records: Sequence[Mapping[str, Any]]) -> None:
+    """Keep the records of a training that has diverged, for its curve; only rank 0 has them."""
+    if task.rank:
+        return
+    data = b"".join(map(storage.dump_json, records))
+    with contextlib.suppress(StorageError, OSError):  # it must not hide the divergence
+        storage.write_atomic(storage.join(task.progress_url, _DIVERGED), data)
+
+
+def read_logged_steps(folder: JobFolder) -> list[dict[str, Any]]:
+    """Return the records of a job that is complete or has diverged; none if their port is released."""
+    if (manifest := folder.manifest()) is not None:
+        paths = [one["path"] for one in manifest["outputs"] if one["name"] == "metrics/metrics.jsonl"]
+    else:  # a job that is tried again still has the file of its earlier attempt
+        paths = [f"progress/{_DIVERGED}"] if folder.quarantined() else []
+    urls = [url for path in paths if storage.exists(url := folder.at(path))]
+    return [json.loads(line) for url in urls for line in storage.read_bytes(url).splitlines()]
