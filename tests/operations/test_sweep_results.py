@@ -49,6 +49,10 @@ def evaluate(config: Options, task: Task) -> None:
         file.write(json.dumps(results).encode())
 
 
+def gather(config: Options, task: Task) -> None:
+    task.counters.add("members", len(task.job.inputs))
+
+
 class Sweep:
     def __init__(self, folder):
         self.run = folder / "run"
@@ -133,10 +137,15 @@ def test_the_run_fails_if_all_members_diverge_or_one_has_another_error(sweep, ra
     assert sweep.report["totals"]["state"] == "failed"
 
 
-def test_the_run_fails_if_a_job_needs_the_member_that_diverged(sweep):
+def test_a_job_that_reads_all_members_is_left_out_with_a_warning(sweep):
     sweep.jobs["evaluate"]["inputs"] = {"train-*": "train-*.metrics"}
-    assert sweep.start("1,100").exit_code == 1
-    assert sweep.rows[0] == ("train-rate1", 2.0, "complete", True)
+    sweep.jobs["evaluate"]["entry"] = f"{__name__}.gather"
+    result = sweep.start("1,2,100")
+    assert result.exit_code == 0, result.output
+    assert "so they have not run: evaluate" in result.output
+    assert sweep.rows[0] == ("train-rate2", 1.0, "complete", True)
+    assert "have not run" not in sweep.start("1,2").output
+    assert folders_of(str(sweep.run))["evaluate"].manifest()["counters"] == {"members": 2}
 
 
 def test_the_end_is_announced_though_a_member_has_diverged(sweep, monkeypatch):

@@ -131,16 +131,16 @@ def diverged_jobs(run_url: str) -> set[str]:
 
 
 def excused_jobs(run_url: str) -> set[str]:
-    """Return the jobs without which a run is complete: those of the members of a sweep that have diverged.
+    """Return the jobs without which a run is complete: those of ``diverged_jobs``.
 
-    There are none if all copies of a job have diverged, or if a job that reads all members waits for one.
+    There are none if all copies of a job have diverged.
     """
     diverged = diverged_jobs(run_url)
     if not diverged or (sweep := recorded_sweep(read_run(run_url))) is None:
         return set()
     origins = {job.origin for job in sweep.jobs.values()}
     remaining = {job.origin for name, job in sweep.jobs.items() if name not in diverged}
-    return diverged if remaining == origins and diverged <= sweep.jobs.keys() else set()
+    return diverged if remaining == origins else set()
 
 
 def refuse_swept(run_url: str, job: str, port: str) -> None:

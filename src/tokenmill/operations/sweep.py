@@ -54,7 +54,8 @@ def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] |
     """
     if (sweep := recorded_sweep(read_run(run_url))) is None:
         return None
-    groups = _read_groups(run_url, sweep, states)
+    diverged = diverged_jobs(run_url)
+    groups = _read_groups(run_url, sweep, {**states, **dict.fromkeys(diverged, "diverged")})
     only, _, metric = sweep.metric.partition(":") if ":" in sweep.metric else ("", "", sweep.metric)
     candidates = [origin for origin in groups if only in ("", origin)]
     known = {name for origin in candidates for copy in groups[origin] for name in copy.numbers}
@@ -67,8 +68,16 @@ def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] |
         rows += _add_table(report, groups[origin], metric)
     for copies in groups.values():
         _add_curves(report, copies, metric)
+    warnings = []
     if not measured and any(copy.state == "complete" for copy in groups[candidates[-1]]):
-        report.note("Warnings of the sweep", _describe_missing(metric, known), kind="warning")
+        warnings.append(_describe_missing(metric, known))
+    if left_out := sorted(diverged - sweep.jobs.keys()):
+        warnings.append(
+            f"These jobs need a member that has diverged, so they have not run: {', '.join(left_out)}. "
+            "They run once its value is taken out of the sweep."
+        )
+    if warnings:
+        report.note("Warnings of the sweep", " ".join(warnings), kind="warning")
     return {"metric": metric, "mode": sweep.mode, "rows": rows, "figures": report.figures}
 
 
@@ -94,11 +103,9 @@ def _format_cell(value: Any) -> str:
 def _read_groups(run_url: str, sweep: Sweep, states: Mapping[str, str]) -> dict[str, list[_Copy]]:
     """Return the copies of each swept job, by that job's name in the recipe."""
     folders = folders_of(run_url)
-    diverged = diverged_jobs(run_url)
     groups: dict[str, list[_Copy]] = {}
     for name, job in sweep.jobs.items():
-        state = "diverged" if name in diverged else states[name]
-        groups.setdefault(job.origin, []).append(_read_copy(name, job, state, folders[name]))
+        groups.setdefault(job.origin, []).append(_read_copy(name, job, states[name], folders[name]))
     return groups
 
 
