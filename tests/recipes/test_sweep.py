@@ -129,6 +129,24 @@ def test_a_job_that_reads_all_copies_follows_the_values():
     assert job_of(recipe, "sweep").inputs["wide-rate2"] == "wide-rate2.metrics"
 
 
+@pytest.mark.parametrize(
+    ("name", "metric", "advice"),
+    [
+        ("llama-10m", "heldut_loss", "did you mean 'heldout_loss'"),
+        ("llama-10m", "train:heldout_accuracy", "the usual ones are gradient_norm, heldout_loss"),
+        ("llama-10m", "helaswag.accuracy", "did you mean 'hellaswag.accuracy'"),
+        ("dpo", "hellaswag.accuracy", "none of them is an evaluation"),
+        ("dpo", "heldout_accuracy", ""),
+        ("llama-10m", "loss/mine", ""),
+        ("llama-10m", "pets.accuracy", ""),
+    ],
+)
+def test_a_metric_that_looks_wrong_gets_a_warning_on_loading(name, metric, advice, caplog):
+    key = "jobs.dpo.config.seed" if name == "dpo" else SEED
+    load(f"{key}=1,2", overrides=[f"sweep.metric={metric}"], name=name)
+    assert [advice in message for message in caplog.messages] == [True] * bool(advice)
+
+
 TEN = ",".join(map(str, range(1, 11)))
 
 

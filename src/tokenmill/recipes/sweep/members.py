@@ -14,6 +14,7 @@ from tokenmill.recipes.building import build_job, with_added_jobs
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.sweep.gathering import add_gathering_jobs, find_gathering_jobs
 from tokenmill.recipes.sweep.merging import Member, MergedMembers
+from tokenmill.recipes.sweep.metric import check_metric
 from tokenmill.recipes.sweep.section import SweepSection, split_by_job
 
 __all__ = ["load_sweep"]
@@ -61,7 +62,7 @@ def load_sweep(
         for name, tails in by_copy.items()
     }
     recipe = merged.build_recipe(overridden)
-    _check_metric(section, recipe)
+    check_metric(section, recipe)
     return add_gathering_jobs(_rewire(recipe, rewirings, values.place), loader.read(members[0])[1])
 
 
@@ -165,14 +166,3 @@ def _rewire(recipe: Recipe, overrides: Sequence[str], place: config.Place) -> Re
     return with_added_jobs(
         replace(recipe, jobs=tuple(jobs)), RecipeDraft(jobs={}, inputs={}, place=changed.place)
     )
-
-
-def _check_metric(section: SweepSection, recipe: Recipe) -> None:
-    """Refuse a metric of a job that is not swept; the names of metrics are known only from the results."""
-    origins = {job.origin for job in recipe.sweep.jobs.values()} if recipe.sweep else set()
-    if not origins:
-        where = f"{section.place.source} {section.axes[0].origin}"
-        raise ConfigError("no job depends on the sweep", where=where, fix="sweep a key that a job uses")
-    job, colon, _ = section.metric.partition(":")
-    if colon and job not in origins:
-        raise config.unknown("swept job", job, origins, section.place.at("metric"))

@@ -1,0 +1,82 @@
+"""Checks of a sweep's metric before anything runs.
+
+Entries do not declare their metrics, and a user's code adds its own. So a name that looks wrong gets a
+warning, and only the results show whether a job reports it.
+"""
+
+import difflib
+import logging
+from collections.abc import Collection, Mapping
+
+from tokenmill import config
+from tokenmill.errors import ConfigError
+from tokenmill.executors.job import Recipe
+from tokenmill.executors.ports import role_of_entry
+from tokenmill.recipes.sweep.section import SweepSection
+
+__all__ = ["USUAL_METRICS", "check_metric"]
+
+_OF_TRAININGS = ("loss", "heldout_loss", "gradient_norm", "learning_rate", "peak_memory_bytes", "train_steps")
+USUAL_METRICS: Mapping[str, tuple[str, ...]] = {
+    "pretraining": (*_OF_TRAININGS, "tokens_per_second", "tokens_per_second_per_rank", "mfu", "train_tokens"),
+    "sft": (*_OF_TRAININGS, "seconds"),
+    "dpo": (*_OF_TRAININGS, "seconds", "accuracy", "heldout_accuracy", "margin", "heldout_margin"),
+    "reinforcement": (*_OF_TRAININGS, "seconds", "reward", "heldout_reward", "kl", "entropy", "length"),
+    "evaluation": (),
+}
+"""Role -> the metrics by which such jobs are usually ranked, apart from ``BENCHMARK.METRIC``."""
+_TYPO_SIMILARITY = 0.8
+_log = logging.getLogger("tokenmill.driver")
+
+
+def check_metric(section: SweepSection, recipe: Recipe) -> None:
+    """Warn of a metric that the swept jobs are unlikely to report.
+
+    Raises:
+        ConfigError: no job is swept, or not the one that the metric names.
+    """
+    swept = recipe.sweep.jobs if recipe.sweep else {}
+    entries = {swept[job.name].origin: job.entry for job in recipe.jobs if job.name in swept}
+    if not entries:
+        where = f"{section.place.source} {section.axes[0].origin}"
+        raise ConfigError("no job depends on the sweep", where=where, fix="sweep a key that a job uses")
+    name = section.metric
+    if ":" in name:
+        job, _, name = name.partition(":")
+        if job not in entries:
+            raise config.unknown("swept job", job, entries, section.place.at("metric"))
+        entries = {job: entries[job]}
+    if not name or "/" in name:  # custom losses and callbacks name their own
+        return
+    roles = {role_of_entry(entry).name for entry in entries.values()}
+    if advice := _advise_on_score(name, roles) if "." in name else _advise(name, roles):
+        _log.warning(
+            "%s: the swept jobs (%s) may not report the metric %r, and then none is marked as the best; %s",
+            *(section.place.at("metric"), ", ".join(entries), name, advice),
+        )
+
+
+def _advise(name: str, roles: Collection[str]) -> str:
+    """Return advice on a metric of a training or a counter; nothing if it looks right."""
+    usual = sorted({metric for role in roles for metric in USUAL_METRICS.get(role, ())})
+    if name in usual:
+        return ""
+    hint = _hint_at_typo(name, usual)
+    if hint or any(role not in USUAL_METRICS for role in roles):
+        return hint
+    return f"the usual ones are {', '.join(usual + ['BENCHMARK.METRIC'] * ('evaluation' in roles))}"
+
+
+def _advise_on_score(name: str, roles: Collection[str]) -> str:
+    """Return advice on ``BENCHMARK.METRIC``; nothing if it looks right."""
+    if not {"", "evaluation", "pretraining"} & set(roles):  # a pretraining may evaluate its checkpoints
+        return "none of them is an evaluation"
+    from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS  # deferred: few recipes get here
+
+    benchmark, _, metric = name.rpartition(".")
+    return _hint_at_typo(benchmark, [*BENCHMARKS, "heldout"], f".{metric}") if ":" not in benchmark else ""
+
+
+def _hint_at_typo(word: str, known: Collection[str], suffix: str = "") -> str:
+    close = [] if word in known else difflib.get_close_matches(word, known, n=1, cutoff=_TYPO_SIMILARITY)
+    return f"did you mean {close[0] + suffix!r}?" if close else ""
