@@ -1,4 +1,4 @@
-"""Checks of the arguments that Python passes, which on the command line its parser makes."""
+"""Checks of the arguments of the Python functions; for a command, its parser makes the same ones."""
 
 import dataclasses
 import os

@@ -1,4 +1,4 @@
-"""The course of a run: load the recipe, make the executor, drive the run, print the results.
+"""The steps of a run: load the recipe, make the executor, drive the run, print the results.
 
 ``resume`` and ``drive`` share everything after loading. Next comes ``executors.control.driver``.
 """

@@ -6,9 +6,7 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.api.driving import RunMode, load_run, start_run
-from tokenmill.api.notifications import (
-    NotifyOptions,
-)
+from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.command import (
     Output,

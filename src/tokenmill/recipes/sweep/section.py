@@ -117,7 +117,7 @@ def overrides_of_options(options: Sequence[str]) -> list[str]:
             raise ConfigError("not a sweep", where=where, expected="KEY.KEY=VALUE,VALUE", got=option)
         if key in _OPTIONS:
             fix = f"--set {shlex.quote(f'{_SECTION}.{option}')}"
-            raise ConfigError(f"{key} is an option of the sweep, and no key to sweep", where=where, fix=fix)
+            raise ConfigError(f"{key} is an option of the sweep, not a key to sweep", where=where, fix=fix)
         if key in swept:
             fix = "give all its values in one --sweep"
             raise ConfigError("a key is swept twice", where=where, got=key, fix=fix)
@@ -230,7 +230,7 @@ def _with_overrides(values: config.Values, overrides: Sequence[str]) -> tuple[di
 def _as_mapping(value: Any, where: str) -> dict[str, Any]:
     if value is not None and not isinstance(value, Mapping):
         expected = "{KEY.KEY: [VALUE, VALUE]}"
-        raise ConfigError("a sweep is no mapping", where=where, expected=expected, got=repr(value))
+        raise ConfigError("the sweep is not a mapping", where=where, expected=expected, got=repr(value))
     return {str(key): item for key, item in (value or {}).items()}
 
 
