@@ -10,8 +10,7 @@ from typing import Any
 
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Checkpoint, State
-from tokenmill.errors import DivergenceError
-from tokenmill.executors.gangs.logged_steps import write_diverged_steps
+from tokenmill.executors.gangs.logged_steps import keeping_diverged_steps
 from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.object_store.names import FileRange
@@ -182,12 +181,10 @@ class _TrainingLoop:
             self._learner.start(self._task, has_new_tokens=self._data.has_new_tokens)
             self._comparison.measure_before(step)
             self._run_hook(step)
-            while step < config.num_steps:
-                step = self._step(step + 1)
+            with keeping_diverged_steps(self._task, lambda: self._checkpointer.metrics):
+                while step < config.num_steps:
+                    step = self._step(step + 1)
             self._comparison.report()
-        except DivergenceError:
-            write_diverged_steps(self._task, self._checkpointer.metrics)
-            raise
         finally:
             self._checkpointer.close()
             self._watch.status.write()

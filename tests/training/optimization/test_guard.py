@@ -120,6 +120,8 @@ def test_a_run_ends_when_all_its_steps_are_bad(
     with pytest.raises(TrainingError, match=r"the gradient is not finite\n  where: step 5"):
         one(tmp_path, inputs, changed(guard=GuardConfig(max_skipped_steps=2)))
     assert steps(tmp_path) == [2, 4]
+    logged = map(json.loads, (tmp_path / "progress/diverged.jsonl").read_text().splitlines())
+    assert [record["step"] for record in logged] == [1, 2, 3, 4]
 
 
 @pytest.mark.parametrize(("spike", "back"), [(5, 4), (1, 0)])

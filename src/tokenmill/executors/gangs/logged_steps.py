@@ -6,15 +6,15 @@ progress/diverged.jsonl     written by one that has diverged, and so has no outp
 
 import contextlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.errors import StorageError
+from tokenmill.errors import DivergenceError, StorageError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ledger import JobFolder
 
-__all__ = ["read_logged_steps", "write_diverged_steps"]
+__all__ = ["keeping_diverged_steps", "read_logged_steps", "write_diverged_steps"]
 
 _DIVERGED = "diverged.jsonl"
 
@@ -26,6 +26,16 @@ def write_diverged_steps(task: Task, records: Sequence[Mapping[str, Any]]) -> No
     data = b"".join(map(storage.dump_json, records))
     with contextlib.suppress(StorageError, OSError):  # it must not hide the divergence
         storage.write_atomic(storage.join(task.progress_url, _DIVERGED), data)
+
+
+@contextlib.contextmanager
+def keeping_diverged_steps(task: Task, records: Callable[[], Sequence[Mapping[str, Any]]]) -> Iterator[None]:
+    """Write what ``records`` then returns if the training in the block diverges."""
+    try:
+        yield
+    except DivergenceError:
+        write_diverged_steps(task, records())
+        raise
 
 
 def read_logged_steps(folder: JobFolder) -> list[dict[str, Any]]:
