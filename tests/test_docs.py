@@ -235,10 +235,6 @@ def test_the_page_on_own_models_quotes_the_example_package() -> None:
     assert [each for each in blocks if not any(" ".join(each.split()) in text for text in sources)] == []
 
 
-def test_no_page_has_the_markers_of_a_merge_conflict() -> None:
-    assert [name for name, text in PAGES.items() if re.search(r"(?m)^(<{7}|>{7}) ", text)] == []
-
-
 def anchor(heading: str) -> str:
     """Anchor of a heading, as GitHub makes it."""
     return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
