@@ -14,9 +14,9 @@ from tokenmill import config, recipes, storage
 from tokenmill.api.placement import PlacementOptions, load_placement, site_of
 from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.environment import variable
-from tokenmill.errors import ConfigError, IdentityError, JobError, TokenmillError
+from tokenmill.errors import ConfigError, JobError, TokenmillError
 from tokenmill.executors.backends.slurm.site import Site
-from tokenmill.executors.control.driver_lock import newest_epoch
+from tokenmill.executors.control.driver_lock import TakenOverError
 from tokenmill.executors.events import Event
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.run_state import JobStatus, read_run
@@ -199,8 +199,6 @@ class Notifier:
         self._statuses: Sequence[JobStatus] = ()
         self._views: Sequence[JobView] = ()
         self._warned = False
-        self._epoch = 0
-        """Number of the driver that this object follows; 0 if it is not known."""
 
     def __enter__(self) -> Self:
         # a filter, since a handler would stop Python from printing the driver's other warnings
@@ -212,8 +210,7 @@ class Notifier:
         is_interrupted = isinstance(error, KeyboardInterrupt)
         self._relay.close(_INTERRUPTED_FLUSH_SECONDS if is_interrupted else _FLUSH_SECONDS)
         is_over = error is not None or self._state() == "complete"
-        # The successor may have detached already, so its claim counts and not its heartbeat.
-        is_replaced = isinstance(error, IdentityError) and 0 < self._epoch < newest_epoch(self._run_url)
+        is_replaced = isinstance(error, TakenOverError)  # the successor announces the end
         if self._statuses and is_over and not (is_interrupted or is_replaced):
             self._notify_of_end(error)
 
@@ -265,7 +262,6 @@ class Notifier:
     def _read_run(self) -> None:
         with contextlib.suppress(TokenmillError, OSError):  # the notification does without it
             self._run = self._run or read_run(self._run_url)
-            self._epoch = self._epoch or newest_epoch(self._run_url)
 
     def _state(self) -> str:
         return state_of_run(self._run_url, {status.name: status.state for status in self._statuses})

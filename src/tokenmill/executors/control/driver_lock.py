@@ -25,7 +25,7 @@ from tokenmill.errors import IdentityError, InputError, TokenmillError
 from tokenmill.executors.leases import machine_id, start_time
 from tokenmill.executors.run_state import DRIVER_SILENCE_SECONDS, driver_of
 
-__all__ = ["DriverLock", "abandoned_lock", "mark_substitute", "newest_epoch"]
+__all__ = ["DriverLock", "TakenOverError", "abandoned_lock", "mark_substitute"]
 
 MAX_BRIEF_SECONDS = 30.0
 """Time for which a gate, or a command with --detach, is waited for."""
@@ -34,6 +34,10 @@ SILENCE_SECONDS = DRIVER_SILENCE_SECONDS
 _CONTROLLER_NAMES = ("tokenmill-job-", "tokenmill-gate-")
 """Beginnings of the names that controller jobs have at SLURM."""
 _log = logging.getLogger("tokenmill.driver")
+
+
+class TakenOverError(IdentityError):
+    """Another driver has taken the run over from this one."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +52,7 @@ class DriverLock:
     def check(self) -> None:
         """Raise ``IdentityError`` if another driver has taken over."""
         if self.run_url and (newest := newest_epoch(self.run_url)) != self.epoch:
-            raise IdentityError(
+            raise TakenOverError(
                 "another driver has taken over this run",
                 where=self.run_url,
                 expected=f"driver {self.epoch}",
