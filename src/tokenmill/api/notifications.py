@@ -14,11 +14,12 @@ from tokenmill import config, recipes, storage
 from tokenmill.api.placement import PlacementOptions, load_placement, site_of
 from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.environment import variable
-from tokenmill.errors import ConfigError, IdentityError, JobError, TokenmillError
+from tokenmill.errors import ConfigError, JobError, TokenmillError
 from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.control.driver_lock import TakenOverError
 from tokenmill.executors.events import Event
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.run_state import JobStatus, driver_of, read_run
+from tokenmill.executors.run_state import JobStatus, read_run
 from tokenmill.executors.secrets import Redactor
 from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.alerts.relay import Relay
@@ -208,8 +209,8 @@ class Notifier:
         _driver_log.removeFilter(self._divert_event)
         is_interrupted = isinstance(error, KeyboardInterrupt)
         self._relay.close(_INTERRUPTED_FLUSH_SECONDS if is_interrupted else _FLUSH_SECONDS)
-        is_over = error is not None or all(status.state == "complete" for status in self._statuses)
-        is_replaced = isinstance(error, IdentityError) and driver_of(self._run_url) is not None
+        is_over = error is not None or self._state() == "complete"
+        is_replaced = isinstance(error, TakenOverError)  # the successor announces the end
         if self._statuses and is_over and not (is_interrupted or is_replaced):
             self._notify_of_end(error)
 
@@ -262,6 +263,9 @@ class Notifier:
         with contextlib.suppress(TokenmillError, OSError):  # the notification does without it
             self._run = self._run or read_run(self._run_url)
 
+    def _state(self) -> str:
+        return state_of_run(self._run_url, {status.name: status.state for status in self._statuses})
+
     def _print_event(self, event: Event) -> None:
         line = event_line(replace(event, text=self.redactor.text(event.text)))
         with contextlib.suppress(OSError):  # a controller's output is in the run folder, which may be away
@@ -273,7 +277,7 @@ class Notifier:
             return
         from tokenmill.operations import notify
 
-        state = state_of_run(self._run_url, {status.name: status.state for status in self._statuses})
+        state = self._state()
         failures = [
             f"{status.name}: {status.message or status.state}".replace("\n", " ")
             for status in self._statuses
