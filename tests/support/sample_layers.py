@@ -131,6 +131,8 @@ class FaultyModule(nn.Module):
             "shape": lambda: x[..., 1:],
             "counter": lambda: x * self.num_calls,
             "future": lambda: x.roll(-1, 1),
+            "far future": lambda: x + functional.pad(x, (0, 0, 0, 40))[:, 40:],
+            "chunks": lambda: x.view(len(x), -1, 16, x.shape[-1]).view_as(x),
             "batch": lambda: x - x.mean(0),
             "dropout": lambda: functional.dropout(x),
             "past": lambda: x.cumsum(1),

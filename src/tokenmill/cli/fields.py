@@ -112,7 +112,9 @@ def _describe_ports(function: Callable[..., None], cls: type[Any]) -> str:
 
 def _summary(cls: Any) -> str:
     """First paragraph of a docstring; empty if it is the signature that ``dataclass`` generates."""
-    summary = (inspect.getdoc(cls) or "").split("\n\n")[0].replace("\n", " ")
+    # an optimizer without a docstring would inherit that of torch's base class
+    text = inspect.cleandoc(cls.__doc__ or "") if is_optimizer(cls) else inspect.getdoc(cls)
+    summary = (text or "").split("\n\n")[0].replace("\n", " ")
     return "" if summary.startswith(f"{cls.__name__}(") else summary
 
 

@@ -189,6 +189,8 @@ def test_good_layers_pass_the_trial(name: str) -> None:
         (faulty("counter"), "keeps state that it does not declare"),
         (faulty("buffer"), r"keeps state that it does not declare(.|\n)*changes seen"),
         (faulty("future"), "reads later tokens"),
+        (faulty("far future"), "reads later tokens"),
+        (faulty("chunks"), "sequences of any length"),
         (faulty("batch"), "mixes the sequences"),
         (faulty("dropout"), "draws random numbers"),
         (faulty("in place"), "changes its input"),
@@ -208,7 +210,7 @@ def test_good_layers_pass_the_trial(name: str) -> None:
 )
 def test_the_trial_names_a_mistake_with_file_and_line(config: TransformerConfig, message: str) -> None:
     with pytest.raises(ConfigError, match=message) as caught:
-        try_layers(config)
+        try_layers(config, seq_len=64)
     assert re.search(r"sample_layers\.py line \d+", caught.value.where)
 
 

@@ -22,16 +22,21 @@ __all__ = ["try_layers"]
 
 MAX_TRIED_PARAMETERS = 1 << 27
 """Largest layer that runs with values: with gradients and a copy it takes 1.5 GiB on the login host."""
+MAX_TRIED_LENGTH = 512
+"""Longest sequence in which a mixer is checked for reading later tokens; it takes seconds at most."""
 _MAX_NARROW_SIZE = 8
 """Largest dim that is assumed not to grow with the width of a model, as a convolution's kernel does not."""
 _LENGTH = 12
 _SPLIT = 7
+_ANY_LENGTH = (
+    f"check that the layer takes sequences of any length, as generation needs; the trial has {_LENGTH} tokens"
+)
 _TOLERANCE = 1e-3
 """Share of the largest output by which results may differ; float32 rounds a thousand times finer."""
 
 
-def try_layers(config: TransformerConfig) -> tuple[str, ...]:
-    """Try each custom layer of a model, and return warnings.
+def try_layers(config: TransformerConfig, seq_len: int = _LENGTH) -> tuple[str, ...]:
+    """Try each custom layer of a model, and return warnings; ``seq_len`` is that of the training.
 
     Raises:
         ConfigError: a layer fails, or does not keep to the protocol; names its file and line.
@@ -48,10 +53,11 @@ def try_layers(config: TransformerConfig) -> tuple[str, ...]:
             continue
         try:
             with torch.random.fork_rng(devices=[]):
-                warnings += _Trial(kind, config).run()
+                warnings += _Trial(kind, config, seq_len).run()
         except TokenmillError as error:  # here the exception of a forward pass is a mistake, not a mishap
+            fix = error.fix or ("" if isinstance(error, ConfigError) else _ANY_LENGTH)
             raise ConfigError(
-                error.what, where=error.where, expected=error.expected, got=error.got, fix=error.fix
+                error.what, where=error.where, expected=error.expected, got=error.got, fix=fix
             ) from error
     return tuple(warnings)
 
@@ -124,11 +130,12 @@ def _empty_as_nan() -> Iterator[None]:
 class _Trial:
     """The checks of one layer that need values."""
 
-    def __init__(self, kind: Layer, config: TransformerConfig) -> None:
+    def __init__(self, kind: Layer, config: TransformerConfig, seq_len: int) -> None:
         self._kind = kind
         with _empty_as_nan():
             self._module = build_as_trained(kind, config, torch.float32)
         self._inputs, self._others = random_inputs(config, 4, _LENGTH, torch.float32).chunk(2)
+        self._long = random_inputs(config, 2, min(seq_len, MAX_TRIED_LENGTH), torch.float32)
 
     def run(self) -> list[str]:
         """Raise ConfigError for a mistake, and return warnings."""
@@ -201,6 +208,10 @@ class _Trial:
         other_end = torch.cat([self._inputs[:, :_SPLIT], self._others[:, _SPLIT:]], dim=1)
         fix = "let a position read only itself and earlier ones; pad a convolution on the left"
         self._compare(self._module(other_end)[:, :_SPLIT], whole[:, :_SPLIT], "reads later tokens", fix)
+        if isinstance(self._kind, Mixer) and self._long.shape[1] > _LENGTH:  # it may read far ahead
+            self._long[1, :_SPLIT] = self._long[0, :_SPLIT]
+            first, second = self._module(self._long)[:, :_SPLIT]
+            self._compare(second, first, "reads later tokens", fix)
         if not isinstance(self._kind, Mixer):
             end = self._module(self._inputs[:, _SPLIT:])
             self._compare(end, whole[:, _SPLIT:], "reads other tokens", "make it a Mixer")

@@ -282,6 +282,8 @@ def _label(key: str, value: Any) -> str:
 
     >>> _label("schedule.peak_learning_rate", 1e-3), _label("loss", "ipo"), _label("betas", [0.9, 0.95])
     ('rate0_001', 'ipo', 'betas_83a985')
+    >>> _label("optimizer", {"kind": "torch.optim.SGD"})[:4]
+    'SGD_'
     """
     word = re.sub(r"[^A-Za-z0-9]", " ", key).split()[-1]
     if isinstance(value, float):
@@ -292,6 +294,9 @@ def _label(key: str, value: Any) -> str:
         return f"{word}{value}"
     if isinstance(value, str) and _LABEL.fullmatch(value):
         return value
+    kind = value.get("kind") if isinstance(value, Mapping) else value
+    if isinstance(kind, str) and _LABEL.fullmatch(name := kind.rpartition(".")[2]) and name[0].isupper():
+        word = name  # a class says more than the key that all values share
     return f"{word}_{short_hash(config.format_value(value, key))}"
 
 

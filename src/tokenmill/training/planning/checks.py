@@ -145,7 +145,7 @@ def _check_custom_layers(config: TrainerConfig, model: TransformerConfig) -> tup
 
     if config.mask_documents and model.recurrent is not None:
         model.recurrent.require("masks_documents")
-    return try_layers(model)
+    return try_layers(model, config.seq_len)
 
 
 def _check_classes(config: TrainerConfig, vocab_size: int, job: str) -> tuple[str, ...]:
