@@ -7,23 +7,26 @@ from collections.abc import Iterable
 
 from tokenmill.errors import ConfigError
 
-__all__ = ["allow_modules", "is_allowed"]
+__all__ = ["allow_imports", "is_allowed"]
 
 _allowed: set[str] = set()
 
 
-def allow_modules(names: Iterable[str]) -> None:
+def allow_imports(names: Iterable[str]) -> None:
     """Allow modules, and all modules below those that are packages; none is imported yet.
 
     Raises:
         ConfigError: one is not the name of a module.
     """
     if isinstance(names, str):
-        raise ConfigError("allow_code takes a list", got=repr(names), fix=f"allow_code=[{names!r}]")
+        raise ConfigError("allow_modules takes a list", got=repr(names), fix=f"allow_modules=[{names!r}]")
     for name in names:
         if not all(part.isidentifier() for part in name.split(".")):
             raise ConfigError(
-                "not the name of a module", where="allow_code", expected="such as mine.layers", got=repr(name)
+                "not the name of a module",
+                where="allow_modules",
+                expected="such as mine.layers",
+                got=repr(name),
             )
         _allowed.add(name)
 

@@ -134,7 +134,7 @@ def test_the_callers_threads_stay_and_a_closed_model_says_so(folder):
 
 def test_allowed_code_reaches_the_loader(folder, monkeypatch):
     monkeypatch.setattr(allowed_code, "_allowed", set())
-    tokenmill.load_model(folder, device="cpu", allow_code="my_layers", quiet=True).close()
+    tokenmill.load_model(folder, device="cpu", allow_modules="my_layers", quiet=True).close()
     assert allowed_code.is_allowed("my_layers.mixers")
 
 

@@ -42,7 +42,7 @@ def documents(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 def test_a_named_class_is_allowed_in_all_jobs_and_its_defaults_are_recorded(documents: str) -> None:
     recipe = recipes.load_recipe(RECIPE, [documents, f"{MIXER}={{kind: own_ideas.layers.ShortConvolution}}"])
-    assert {job.allow_code for job in recipe.jobs} == {("own_ideas.layers",)}
+    assert {job.allow_modules for job in recipe.jobs} == {("own_ideas.layers",)}
     [train] = [job for job in recipe.jobs if job.name == "train"]
     assert train.config["model_changes"]["mixer"] == {"kind": "own_ideas.layers.ShortConvolution", "size": 3}
 

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from tokenmill.allowed_code import allow_modules
+from tokenmill.allowed_code import allow_imports
 from tokenmill.models.layers.protocol import FeedForward, Mixer, Norm
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
@@ -19,7 +19,7 @@ from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, enter, r
 
 def on_rank(world: World, program: Callable[..., Any], *arguments: Any) -> Any:
     """Run a program on a rank of a pool, with the example's layers allowed."""
-    allow_modules(["own_ideas"])
+    allow_imports(["own_ideas"])
     return program(world, *arguments)
 
 

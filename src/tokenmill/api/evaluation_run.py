@@ -145,7 +145,7 @@ def score_models(
         print_origin(origin, output, label=f"weights of {name}")
     overrides = [*(options.overrides or ())]
     if options.allow_modules:  # what one job is allowed, all are
-        overrides.append(f"jobs.{RANKING_JOB}.allow_code={json.dumps(options.allow_modules)}")
+        overrides.append(f"jobs.{RANKING_JOB}.allow_modules={json.dumps(options.allow_modules)}")
     loaded = recipes.recipe_of_values(_recipe(located, section), overrides)
     # The other ranks of torchrun already wait in the folder.
     is_fixed = bool(options.run_dir) or placement.executor == "torchrun"

@@ -49,7 +49,7 @@ class LoadKeywords(TypedDict, total=False):
     draft: PathLike
     draft_tokens: int
     typical_acceptance: bool
-    allow_code: str | Sequence[str]
+    allow_modules: str | Sequence[str]
 
 
 class TextKeywords(TypedDict, total=False):
@@ -267,7 +267,7 @@ def load_model(model: PathLike, *, quiet: bool = False, **options: Unpack[LoadKe
         model: a run, ``RUN:job.port``, a checkpoint, a Hugging Face folder, a GGUF file, or ``OWNER/NAME`` on
             the Hub.
         quiet: do not name the device and the weights.
-        options: the flags of the command, such as ``device="cpu", weights="int8", tp=2``. ``allow_code``
+        options: the flags of the command, such as ``device="cpu", weights="int8", tp=2``. ``allow_modules``
             names the modules that a checkpoint may import for its custom layers.
 
     Raises:

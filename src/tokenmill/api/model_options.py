@@ -83,11 +83,10 @@ class ModelLoadOptions:
             help="Accept every Medusa draft token that is likely enough. Not lossless: outputs change.",
         ),
     ] = False
-    allow_code: Annotated[
+    allow_modules: Annotated[
         list[str] | None,
         typer.Option(
             "--allow-module",
-            "--allow-code",
             metavar="MODULE",
             help="Import this module if the checkpoint names a custom layer in it. Repeatable.",
         ),
@@ -141,7 +140,7 @@ class ModelLoadOptions:
     def _load_part(self, place: str, config: EngineConfig, world: World | None) -> LoadedModel:
         torch.set_num_threads(self.threads or max(len(os.sched_getaffinity(0)) // self.tp, 1))
         loaded = load_model(
-            place, config, tokenizer=self.tokenizer, world=world, allow_code=self.allow_code or ()
+            place, config, tokenizer=self.tokenizer, world=world, allow_modules=self.allow_modules or ()
         )
         if not self.threads and loaded.engine.model.config.num_parameters < SMALL_MODEL:
             torch.set_num_threads(1)

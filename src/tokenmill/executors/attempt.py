@@ -22,7 +22,7 @@ from typing import Any
 
 import tokenmill
 from tokenmill import storage, values
-from tokenmill.allowed_code import allow_modules
+from tokenmill.allowed_code import allow_imports
 from tokenmill.errors import ConfigError, GangError, HangError, StorageError, TokenmillError
 from tokenmill.executors.failures import error_class
 from tokenmill.executors.gangs.gpu_health import check_gpu_health
@@ -328,7 +328,7 @@ def _work_and_commit(
     folder: JobFolder, task: Task, record: Mapping[str, Any], heartbeat: Heartbeat | None
 ) -> str:
     cpu_start = cpu_seconds()
-    allow_modules(task.job.allow_code)
+    allow_imports(task.job.allow_modules)
     function, config_type = _load_entry(task.job.entry, f"job {task.job.name}")
     config: Any = values.build(config_type, task.job.config, where=f"job {task.job.name}, config")
     if task.job.layout == "gang":

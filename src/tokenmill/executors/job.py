@@ -252,7 +252,7 @@ class Job:
     intermediate ones."""
     keep: tuple[str, ...] = ()
     """Output ports that are never released, and are computed again if they were."""
-    allow_code: tuple[str, ...] = ()
+    allow_modules: tuple[str, ...] = ()
     """Modules that checkpoints may import for their custom layers. Loading a recipe adds those that its other
     jobs allow, and those whose layers it names."""
     former_config: Mapping[str, Any] | None = None
@@ -264,7 +264,7 @@ class Job:
     """Set when a recipe is loaded: the resources that it leaves open, and that follow from the workload."""
 
     def __post_init__(self) -> None:
-        for key in ("sized", "release", "keep", "allow_code"):  # records hold plain values
+        for key in ("sized", "release", "keep", "allow_modules"):  # records hold plain values
             object.__setattr__(self, key, tuple(getattr(self, key)))
         recorded: object = self.workload
         if isinstance(recorded, Mapping):
@@ -284,8 +284,8 @@ class Job:
                 )
 
     def recorded(self) -> dict[str, Any]:
-        """Return its values for a run folder, without an empty ``allow_code``: earlier releases refuse it."""
-        return {key: value for key, value in asdict(self).items() if value or key != "allow_code"}
+        """Return its values for a run folder, without an empty ``allow_modules``: earlier releases refuse it."""
+        return {key: value for key, value in asdict(self).items() if value or key != "allow_modules"}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from tokenmill import storage
-from tokenmill.allowed_code import allow_modules
+from tokenmill.allowed_code import allow_imports
 from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.errors import InputError
 from tokenmill.executors.inputs.model_names import hub_name, open_hub_model, path_or_hub
@@ -63,7 +63,7 @@ def load_model(
     tokenizer: str = "",
     known: Tokenizer | None = None,
     world: World | None = None,
-    allow_code: Sequence[str] = (),
+    allow_modules: Sequence[str] = (),
 ) -> LoadedModel:
     """Load a model, or a rank's part of it.
 
@@ -74,7 +74,7 @@ def load_model(
         tokenizer: its file, its folder or ``RUN:job.port``; empty: the model's own.
         known: a loaded tokenizer, reused if the checkpoint was trained with it.
         world: the ranks that divide the model, which all make this call; None: the whole model.
-        allow_code: modules or packages that a checkpoint may import for its custom layers.
+        allow_modules: modules or packages that a checkpoint may import for its custom layers.
 
     Raises:
         ConfigError: the model does not fit into memory, or needs code that is not allowed.
@@ -82,7 +82,7 @@ def load_model(
         FormatError: a file is damaged, or the model is of a family that is not known.
         IdentityError: the model was trained with another tokenizer.
     """
-    allow_modules(allow_code)
+    allow_imports(allow_modules)
     config = resolve_engine(config if world is None else replace(config, device=str(world.device)))
     url = folder_of(place, "checkpoint")
     refuse_adapter(url, place)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill import config, values
-from tokenmill.allowed_code import allow_modules
+from tokenmill.allowed_code import allow_imports
 from tokenmill.config import Place
 from tokenmill.executors.inputs.finder import InputFinder, check_files
 from tokenmill.executors.job import Job, Recipe
@@ -110,7 +110,7 @@ def recipe_of_run(values: Mapping[str, Any], where: str) -> Recipe:
     place = Place(where, ("recipe",))
     recipe = config.build(Recipe, values, place)
     for job in recipe.jobs:
-        allow_modules(job.allow_code)
+        allow_imports(job.allow_modules)
         _, cls = config.load_entry(job.entry, str(place.at("jobs", job.name, "entry")))
         config.build(cls, job.config, place.at("jobs", job.name, "config"))
     return recipe

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.allowed_code import allow_modules
+from tokenmill.allowed_code import allow_imports
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.values import Place, check_value, plain
 
@@ -24,20 +24,20 @@ def complete_custom_layers(draft: RecipeDraft) -> RecipeDraft:
     """
     for name, job in draft.jobs.items():
         place = draft.place.at("jobs", name)
-        modules = check_value(list[str], job.get("allow_code", []), place.at("allow_code"))
-        allow_modules(modules)
+        modules = check_value(list[str], job.get("allow_modules", []), place.at("allow_modules"))
+        allow_imports(modules)
         config = _complete(job.get("config"), place.at("config"), modules)
         if modules:
-            draft = draft.with_job(name, {**job, "config": config or {}, "allow_code": modules})
+            draft = draft.with_job(name, {**job, "config": config or {}, "allow_modules": modules})
     return draft
 
 
 def share_allowed_code(draft: RecipeDraft) -> RecipeDraft:
     """Allow each job what any job is allowed, since a job loads the checkpoints of the jobs before it."""
-    modules = sorted({module for job in draft.jobs.values() for module in job.get("allow_code", ())})
+    modules = sorted({module for job in draft.jobs.values() for module in job.get("allow_modules", ())})
     if not modules:
         return draft
-    return replace(draft, jobs={name: {**job, "allow_code": modules} for name, job in draft.jobs.items()})
+    return replace(draft, jobs={name: {**job, "allow_modules": modules} for name, job in draft.jobs.items()})
 
 
 def _complete(value: Any, place: Place, modules: list[str]) -> Any:
@@ -50,5 +50,5 @@ def _complete(value: Any, place: Place, modules: list[str]) -> Any:
     from tokenmill.models.layers.named import build_layer  # deferred: few recipes get here
 
     modules.append(str(value["kind"]).rpartition(".")[0])
-    allow_modules(modules)
+    allow_imports(modules)
     return {"kind": value["kind"], **plain(build_layer(place.path[-1], value, place))}

@@ -16,7 +16,7 @@ from lib.parity_runs import FOUR_RANKS, MODELS, MUON_AND_MASKS, PLAIN, TWO_RANKS
 from lib.ranks import pool, succeeded
 
 from tokenmill import allowed_code
-from tokenmill.allowed_code import allow_modules
+from tokenmill.allowed_code import allow_imports
 from tokenmill.errors import ConfigError, FormatError, TokenmillError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
@@ -54,7 +54,7 @@ LAYOUTS = TWO_RANKS | FOUR_RANKS
 @pytest.fixture(autouse=True)
 def allowed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(allowed_code, "_allowed", set())
-    allow_modules(MODULES)
+    allow_imports(MODULES)
 
 
 def faulty(fault: str, name: str = "Faulty") -> TransformerConfig:
@@ -252,11 +252,11 @@ def test_only_allowed_modules_are_imported(tmp_path: Path, monkeypatch: pytest.M
     (tmp_path / "not_yet_trusted.py").write_text("from sample_layers import Mean\n")
     monkeypatch.syspath_prepend(tmp_path)
     config = replace(BASE, mixer={"kind": "not_yet_trusted.Mean"})
-    allow_modules(["not_yet"])
+    allow_imports(["not_yet"])
     with pytest.raises(ConfigError, match="--allow-module not_yet_trusted"):
         Transformer(config)
     assert "not_yet_trusted" not in sys.modules
-    allow_modules(["not_yet_trusted"])
+    allow_imports(["not_yet_trusted"])
     assert isinstance(Transformer(config).get_submodule("layers.0.mixer"), sample_layers.MeanModule)
     del sys.modules["not_yet_trusted"]
     with pytest.raises(ConfigError, match="is not a Mixer"):

@@ -28,7 +28,7 @@ class TokenmillLM(_LM):  # type: ignore[misc]
         tokenizer: its tokenizer; empty: the model's own.
         seed: sampling seed.
         chat_template_args: variables of the chat template.
-        allow_code: modules that a checkpoint may import for its custom layers, separated by spaces.
+        allow_modules: modules that a checkpoint may import for its custom layers, separated by spaces.
         options: fields of ``EngineConfig``. lm-eval's batch sizes have no effect: batching is continuous.
 
     Raises:
@@ -41,7 +41,7 @@ class TokenmillLM(_LM):  # type: ignore[misc]
         tokenizer: str = "",
         seed: int = 0,
         chat_template_args: Mapping[str, Any] | None = None,
-        allow_code: str = "",
+        allow_modules: str = "",
         **options: Any,
     ) -> None:
         super().__init__()
@@ -56,7 +56,7 @@ class TokenmillLM(_LM):  # type: ignore[misc]
             pretrained,
             build(EngineConfig, options, "--model_args"),
             tokenizer=tokenizer,
-            allow_code=allow_code.split(),
+            allow_modules=allow_modules.split(),
         )
         self._answerer = HarnessAnswerer(self._model.engine, self._model.tokenizer, seed, chat_template_args)
 

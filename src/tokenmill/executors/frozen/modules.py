@@ -147,7 +147,7 @@ class UserModules:
 
 def _names_of(job: Job) -> list[str]:
     """Entries do not declare which of their options name code, so every dotted name is tried."""
-    return [job.entry, *job.allow_code, *_dotted_names(job.config)]
+    return [job.entry, *job.allow_modules, *_dotted_names(job.config)]
 
 
 def _dotted_names(value: Any) -> Iterator[str]:

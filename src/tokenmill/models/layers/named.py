@@ -94,8 +94,8 @@ def _find_class(field: str, name: str, where: str) -> type[Layer]:
             f"the model needs the class {name}, whose code you have not allowed",
             where=where,
             expected=f"permission to import {module}, which runs it",
-            fix=f"if you trust it: --allow-module {module}; in a recipe, allow_code: [{module}] in a job; "
-            f"in Python, load_model(…, allow_code=[{module!r}]) or evaluate(…, allow_modules=[{module!r}])",
+            fix=f"if you trust it: --allow-module {module}; in a recipe, allow_modules: [{module}] in a job; "
+            f"in Python, allow_modules=[{module!r}]",
         )
     cls = cls or import_custom(name, "class", where, is_block=False)
     base = BASES[field]
