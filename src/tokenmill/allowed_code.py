@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from tokenmill.errors import ConfigError
 
-__all__ = ["allow_imports", "is_allowed"]
+__all__ = ["allow_imports", "is_allowed", "is_among"]
 
 _allowed: set[str] = set()
 
@@ -33,4 +33,9 @@ def allow_imports(names: Iterable[str]) -> None:
 
 def is_allowed(module: str) -> bool:
     """Return whether a module, or a package above it, has been allowed."""
-    return any(f"{module}.".startswith(f"{name}.") for name in _allowed)
+    return is_among(module, _allowed)
+
+
+def is_among(name: str, modules: Iterable[str]) -> bool:
+    """Return whether a dotted name is one of some modules, or below one."""
+    return any(f"{name}.".startswith(f"{module}.") for module in modules)

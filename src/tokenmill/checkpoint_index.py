@@ -15,6 +15,7 @@ __all__ = [
     "CONTEXT_KEY",
     "FORMAT_VERSION",
     "INDEX_NAME",
+    "LAYER_CODE_KEY",
     "NEWEST_NAME",
     "NEW_TOKENS_KEY",
     "ORIGIN_KEY",
@@ -40,6 +41,8 @@ INDEX_NAME = "index.json"
 NEWEST_NAME = "newest.json"
 CONTEXT_KEY = "context_len"
 """Key in a checkpoint's ``extra``: the model's context length, if it exceeds the training's ``seq_len``."""
+LAYER_CODE_KEY = "layer_code"
+"""Key in a checkpoint's ``extra``: module -> digest of the code that its custom layers were trained with."""
 NEW_TOKENS_KEY = "new_tokens"
 """Key in a checkpoint's ``extra``: the tokens that were added to the model since its last training."""
 ORIGIN_KEY = "imported_from"

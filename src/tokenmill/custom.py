@@ -11,7 +11,6 @@ import functools
 import importlib
 import inspect
 import shlex
-import traceback
 import types
 import typing
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -21,7 +20,7 @@ from typing import Annotated, Any, Literal
 
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.values import Place, near_module, nearest
+from tokenmill.values import Place, import_site, line_of, near_module, nearest
 
 __all__ = ["Interface", "add_kind", "blaming", "check_fields", "import_custom", "name_of", "source_of"]
 
@@ -97,23 +96,13 @@ def blaming(custom: object, during: str, kind: type[TokenmillError] = TokenmillE
     except Exception as error:
         if type(error).__name__ == "OutOfMemoryError":  # torch's; the driver recognises it by its name
             raise
-        line = _line_of(error, (custom if isinstance(custom, type) else type(custom)).__module__)
+        locate = import_site if isinstance(error, ImportError) else line_of
+        line = locate(error, (custom if isinstance(custom, type) else type(custom)).__module__)
         raise kind(
             f"{name_of(custom)} raised {type(error).__name__}",
             where=", ".join(filter(None, [line, during])),
             got=str(error) or repr(error),
         ) from error
-
-
-def _line_of(error: Exception, module: str) -> str:
-    """Return the innermost line of a traceback in the top-level package of a module; empty if it has none."""
-    package = module.partition(".")[0]
-    lines = [
-        f"{frame.f_code.co_filename} line {number}"
-        for frame, number in traceback.walk_tb(error.__traceback__)
-        if str(frame.f_globals.get("__name__")).partition(".")[0] == package
-    ]
-    return lines[-1] if lines else ""
 
 
 def import_custom(name: str, what: str, where: str, *, is_block: bool = True) -> Any:
@@ -143,13 +132,14 @@ def import_custom(name: str, what: str, where: str, *, is_block: bool = True) ->
             raise _no_module(module_name, error.name, where) from error
         raise ConfigError(
             f"{module_name} imports {error.name!r}, which is not installed",
-            where=where,
+            where=", ".join(filter(None, [where, import_site(error, module_name)])),
             fix=f"pip install {str(error.name).partition('.')[0]}",
         ) from error
     except Exception as error:
+        locate = import_site if isinstance(error, ImportError) else line_of
         raise ConfigError(
             f"{module_name} cannot be imported",
-            where=", ".join(filter(None, [where, _line_of(error, module_name)])),
+            where=", ".join(filter(None, [where, locate(error, module_name)])),
             got=f"{type(error).__name__}: {error}",
         ) from error
     value = getattr(module, attribute, None)

@@ -22,7 +22,9 @@ import inspect
 import math
 import pkgutil
 import re
+import socket
 import sys
+import traceback
 import types
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -42,6 +44,8 @@ __all__ = [
     "changed",
     "check_range",
     "check_value",
+    "import_site",
+    "line_of",
     "load_entry",
     "missing_package",
     "near_module",
@@ -484,6 +488,22 @@ def missing_package(package: str, entry: str) -> MissingExtraError:
     )
 
 
+def line_of(error: Exception, module: str) -> str:
+    """Return the innermost line of a traceback in the top-level package of a module; empty if it has none."""
+    package = module.partition(".")[0]
+    lines = [
+        f"{frame.f_code.co_filename} line {number}"
+        for frame, number in traceback.walk_tb(error.__traceback__)
+        if str(frame.f_globals.get("__name__")).partition(".")[0] == package
+    ]
+    return lines[-1] if lines else ""
+
+
+def import_site(error: Exception, module: str) -> str:
+    """Return the user's line of a failed import, and the host, since other hosts may have the package."""
+    return ", ".join(filter(None, [line_of(error, module), f"host {socket.gethostname()}"]))
+
+
 def near_module(name: str) -> str:
     """Return a hint that names the closest sibling of a missing module."""
     parent, _, last = name.rpartition(".")
@@ -528,7 +548,8 @@ def load_entry(
                 got=f"entry: {entry}",
                 fix=near_module(package) or _path_hint(module_name),
             ) from error
-        raise missing(package, entry) from error
+        site = "" if entry.startswith("tokenmill.") else f", {import_site(error, module_name)}"
+        raise missing(package, entry + site) from error
     function = getattr(module, name, None)
     if not callable(function):
         functions = [key for key, item in vars(module).items() if inspect.isfunction(item)]

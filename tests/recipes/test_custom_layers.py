@@ -83,10 +83,12 @@ def test_plan_refuses_with_file_and_line(
     assert "layers.py line" in output
 
 
-def test_every_job_freezes_and_watches_the_module_of_a_layer(documents: str) -> None:
-    for job in recipes.load_recipe(RECIPE, [documents]).jobs:  # the evaluation's config does not name it
+def test_every_job_freezes_the_module_of_a_layer_and_those_that_use_it_watch_it(documents: str) -> None:
+    jobs = recipes.load_recipe(RECIPE, [documents]).jobs
+    for job in jobs:
         assert str(EXAMPLE / "own_ideas" / "layers.py") in UserModules().files([job])
-        assert "own_ideas/layers.py" in UserModules().digests(job)
+    watching = {job.name for job in jobs if "own_ideas/layers.py" in UserModules().digests(job, jobs)}
+    assert watching == {"train", "evaluate"}  # the evaluation's config does not name it
 
 
 @pytest.mark.parametrize(
@@ -152,6 +154,7 @@ def test_a_run_trains_and_evaluates_and_its_model_loads_only_if_allowed(
     run = str(tmp_path / "run")
     done = tokenmill("run", RECIPE, "--run-dir", run, "--set", documents)
     assert done.returncode == 0, done.stdout + done.stderr
+    assert "--temperature 0.8 --allow-module own_ideas.layers" in done.stdout
     items = tmp_path / "items.jsonl"
     items.write_text(
         json.dumps(

@@ -24,6 +24,7 @@ from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.logged_steps import write_diverged_steps
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
+from tokenmill.models.layers.named import layer_code
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
@@ -246,6 +247,7 @@ def write_model(
     if model.state.context_len:
         options["seq_len"] = model.state.context_len
     extra: dict[str, Any] = {"config": options, "tokenizer_sha256": session.tokenizer.sha256}
+    extra |= layer_code(model.state.model)
     if is_result and tuned is None:
         tuned = TunedWeights(model, local_parameters(model))
     if tuned is None:

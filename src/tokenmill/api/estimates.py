@@ -29,6 +29,7 @@ from tokenmill.executors.planning.estimate import (
 from tokenmill.executors.planning.hardware import Hardware, read_run_hardware
 from tokenmill.executors.sources import Source
 from tokenmill.operations.tables import print_table
+from tokenmill.recipes.custom_layers import check_stored_layers
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.loading import read_draft
 from tokenmill.recipes.role_checks import check_job, estimate_job, is_planned
@@ -112,7 +113,7 @@ def fit_recipe(
     nodes = lay_out(recipe, storage.absolute(run_dir))
     complete = _complete(nodes)
     begun = replace(recipe, jobs=tuple(node.job for node in nodes.values()))
-    refused = _check_jobs(begun, nodes, complete)
+    refused = _check_jobs(begun, nodes, complete, has_file=bool(name))
     if any(job.resources.mean_gpus for job in recipe.jobs):
         recipe = replace(recipe, hardware=_find_named_hardware(recipe, hardware, run_dir))
         begun = replace(begun, hardware=recipe.hardware)
@@ -149,10 +150,14 @@ def _written(nodes: Mapping[str, Node], complete: Collection[str]) -> dict[str, 
 
 
 def _check_jobs(
-    recipe: Recipe, nodes: Mapping[str, Node], complete: Collection[str]
+    recipe: Recipe, nodes: Mapping[str, Node], complete: Collection[str], *, has_file: bool
 ) -> dict[str, JobEstimate]:
     """Check the jobs that are not complete, and return an estimate for each that does not fit its ranks."""
     origins = _origins(recipe, _written(nodes, complete))
+    for job in recipe.jobs:  # first, since the other checks of any job may need the layers
+        if job.name not in complete:
+            for warning in check_stored_layers(recipe, job, origins[job.name], has_file=has_file):
+                print(f"{job.name}: {warning}", file=sys.stderr)
     refused: dict[str, JobEstimate] = {}
     for job in recipe.jobs:
         function, cls = config.load_entry(job.entry)

@@ -329,7 +329,9 @@ def _work_and_commit(
 ) -> str:
     cpu_start = cpu_seconds()
     allow_imports(task.job.allow_modules)
-    function, config_type = _load_entry(task.job.entry, f"job {task.job.name}")
+    # A notebook may have defined its function anew since the last attempt.
+    load = values.load_entry if task.job.entry.startswith("__main__.") else _load_entry
+    function, config_type = load(task.job.entry, f"job {task.job.name}")
     config: Any = values.build(config_type, task.job.config, where=f"job {task.job.name}, config")
     if task.job.layout == "gang":
         check_size(task)

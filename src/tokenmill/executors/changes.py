@@ -12,6 +12,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 
 from tokenmill import storage
+from tokenmill.code_digests import MAIN
 from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.graph import Node
 from tokenmill.executors.inputs.listing import list_input, needs_pin, read_pin
@@ -133,6 +134,8 @@ def warn_of_changed_modules(name: str, nodes: Mapping[str, Node], digests: Mappi
     urls = [nodes[other].folder.url for other in affected]
     remove = f"rm -r {shlex.join(urls)}"
     again = f"{remove} && tokenmill resume {shlex.quote(folder.run_url)} --update-code"
+    if any(name.startswith(f"{MAIN}.") for name in digests):  # no command can import it
+        again = f"{remove}; then this call"
     _log.warning(
         "job %s: its code has changed since it began, and finished work is kept as it is: %s. For the new "
         "code choose another --run-dir; or, once no task runs, delete the results of %s and run again: %s",

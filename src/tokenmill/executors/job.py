@@ -284,7 +284,7 @@ class Job:
                 )
 
     def recorded(self) -> dict[str, Any]:
-        """Return its values for a run folder, without an empty ``allow_modules``: earlier releases refuse it."""
+        """Return the values for a run folder; earlier releases would refuse an empty ``allow_modules``."""
         return {key: value for key, value in asdict(self).items() if value or key != "allow_modules"}
 
 

@@ -5,6 +5,7 @@ Hugging Face folder, OWNER/NAME         ├──▶ engine, tokenizer
 GGUF file                              ─┘
 """
 
+import logging
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -28,6 +29,7 @@ from tokenmill.kernels.cpu.panel_products import has_panel_kernels
 from tokenmill.models.by_name import fetch_model
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
+from tokenmill.models.layers.named import changed_code_warning
 from tokenmill.models.stored import StoredModel, find_model
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
@@ -142,6 +144,8 @@ def checkpoint_engine(
     """Engine of a checkpoint under a resolved config; otherwise as ``load_model`` and ``check_memory``."""
     sizes, world = TransformerConfig(**checkpoint.state.model), world or lone_world(config)
     check_memory(sizes, config, where=where, num_ranks=world.mesh.world_size, is_job=is_job)
+    if (warning := changed_code_warning(checkpoint.state, where)) and world.everyone.rank == 0:
+        logging.getLogger("tokenmill.inference").warning("warning: %s", warning)
     model = load_part(sizes, checkpoint_tensors(checkpoint), world, DTYPES[config.dtype], config.weights)
     return Engine(model, config, checkpoint.state)
 

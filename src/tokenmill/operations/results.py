@@ -13,6 +13,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.executors.inputs.other_runs import merge_command_of_run
+from tokenmill.executors.run_state import read_run
 from tokenmill.html.units import printable
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.sweep import print_sweep
@@ -124,6 +125,10 @@ def print_next(report: Mapping[str, Any], run_dir: str) -> None:
     print(f"results: {latest}/")
     print(_wrap(" ".join(ports)))
     kinds = {port.partition("/")[2] for port in ports}
+    jobs = read_run(storage.absolute(run_dir))["recipe"]["jobs"]
+    modules = sorted({module for job in jobs for module in job.get("allow_modules", ())})
+    model = shlex.quote(run_dir)
+    allowed = "".join(f" --allow-module {module}" for module in modules)
     if "sweep" in report:  # the commands below would take the last member, not the best
         for row in report["sweep"]["rows"]:
             if row["is_best"]:
@@ -134,10 +139,11 @@ def print_next(report: Mapping[str, Any], run_dir: str) -> None:
         print("then: tokenmill chat runs/merged")
     elif {"checkpoint", "examples"} <= kinds:
         sampled = " --temperature 0.7" * ("budget" in report)  # greedy, a small model repeats itself
-        print(f"talk to the model: tokenmill chat {shlex.quote(run_dir)}{sampled}")
-        print(f"export it: tokenmill export {shlex.quote(run_dir)} FOLDER")
+        print(f"talk to the model: tokenmill chat {model}{sampled}{allowed}")
+        if not modules:  # no external format has custom layers
+            print(f"export it: tokenmill export {model} FOLDER")
     elif "checkpoint" in kinds:
-        print(f'ask the model: tokenmill generate {shlex.quote(run_dir)} "The first words" --temperature 0.8')
+        print(f'ask the model: tokenmill generate {model} "The first words" --temperature 0.8{allowed}')
 
 
 def _print_losses(figures: Sequence[Mapping[str, Any]]) -> None:

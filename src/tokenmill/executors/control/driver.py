@@ -112,11 +112,11 @@ def run_recipe(
         prepare_run(recipe, run_url, nodes, retry_failed=retry_failed, is_successor=relay is not None)
         prepare_code(run_url, nodes, executor, is_successor=relay is not None)
         complete = refresh_latest(run_url)
+        failed_before = [] if relay else [name for name, node in nodes.items() if node.folder.quarantined()]
         driver = Driver(nodes, executor, lock)
         poll_until_done(driver, run_url, on_change, (lambda: driver.is_queued) if detach else relay)
         for name in nodes.keys() - complete:  # attempts that have just ended may have left files
             show_latest(nodes[name].folder.url)
-    folder = shlex.quote(run_url)
     failures = driver.failures(excused_jobs(run_url))
     # a controller that detaches must still submit its successor, which retries the job
     if (refusals := driver.refusals()) and len(refusals) == len(failures):
@@ -127,11 +127,22 @@ def run_recipe(
             "the run is not complete",
             where=run_url,
             got="\n".join(failures).replace("\n", "\n       "),
-            fix="the command of this run again, with the --set above"
-            if any("--set" in text for text in failures)
-            else f"tokenmill logs {folder} --failed; then {resume_command(run_url)}",
+            fix=_fix_of(failures, failed_before, run_url),
         )
     return driver.statuses()
+
+
+def _fix_of(failures: Sequence[str], failed_before: Sequence[str], run_url: str) -> str:
+    """Return the next step after failures; ``failed_before`` are the jobs that had some at the start."""
+    if any("--set" in text for text in failures):
+        return "the command of this run again, with the --set above"
+    fix = f"tokenmill logs {shlex.quote(run_url)} --failed; then {resume_command(run_url)}"
+    if old := [name for name in failed_before if any(text.startswith(f"{name}: ") for text in failures)]:
+        fix += (
+            f". The failed shards of {', '.join(old)} are from an earlier command and were not tried again; "
+            "this resume tries them with today's code"
+        )
+    return fix
 
 
 class Driver:

@@ -19,7 +19,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
 from typing import Any
 
+from tokenmill.allowed_code import is_among
+from tokenmill.code_digests import MAIN, main_digest
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, SourceFile, read_source
+from tokenmill.executors.inputs.downloads import MODEL_INPUTS
 from tokenmill.executors.job import Job
 
 __all__ = ["MAX_PACKAGE_BYTES", "MAX_PACKAGE_FILES", "UserModules"]
@@ -54,17 +57,22 @@ class UserModules:
         self.places: dict[str, str] = {}
         self.skipped: dict[str, str] = {}
 
-    def digests(self, job: Job) -> dict[str, str]:
-        """Return the digest of each file that a job imports or names, by its path below ``PYTHONPATH``."""
-        reached = self._follow(_names_of(job), with_siblings=False)
-        return {
+    def digests(self, job: Job, jobs: Sequence[Job] = ()) -> dict[str, str]:
+        """Return the digest of each file that a job imports or names, by its path below ``PYTHONPATH``.
+
+        What it names in ``__main__`` is listed by that name. ``jobs`` are those whose models it may load.
+        """
+        names = [*_names_of(job), *_loaded_names(job, {other.name: other for other in jobs})]
+        reached = self._follow(names, with_siblings=False)
+        return _main_digests(names) | {
             os.path.relpath(path, os.path.dirname(self.places[top])): self._files[path].digest
             for path, top in reached.items()
         }
 
     def files(self, jobs: Iterable[Job]) -> dict[str, SourceFile]:
         """Return the files of a snapshot of some jobs, by their absolute paths."""
-        reached = self._follow([name for job in jobs for name in _names_of(job)], with_siblings=True)
+        names = [name for job in jobs for name in (*_names_of(job), *job.allow_modules)]
+        reached = self._follow(names, with_siblings=True)
         return {path: self._files[path] for path, top in reached.items() if top not in self.skipped}
 
     def linked_folders(self, files: Mapping[str, SourceFile]) -> list[str]:
@@ -147,7 +155,29 @@ class UserModules:
 
 def _names_of(job: Job) -> list[str]:
     """Entries do not declare which of their options name code, so every dotted name is tried."""
-    return [job.entry, *job.allow_modules, *_dotted_names(job.config)]
+    return [job.entry, *_dotted_names(job.config)]
+
+
+def _loaded_names(job: Job, jobs: Mapping[str, Job]) -> list[str]:
+    """Return the allowed code that a job's models may need. All jobs have the permission, but few use it."""
+    names: list[str] = []
+    for key, reference in job.inputs.items() if job.allow_modules else ():
+        source, _, port = reference.partition(".")
+        if key not in MODEL_INPUTS and port != "checkpoint":
+            continue
+        parent = jobs.get(source)
+        if parent is None or not parent.entry.startswith("tokenmill."):  # no config tells its layers
+            return list(job.allow_modules)
+        names += [name for name in _dotted_names(parent.config) if is_among(name, job.allow_modules)]
+        names += _loaded_names(parent, jobs)
+    return names
+
+
+def _main_digests(names: Iterable[str]) -> dict[str, str]:
+    """Return the digest of each class or function that the calling script or notebook defines."""
+    defined = vars(sys.modules[MAIN])
+    own = {name: name.split(".")[1] for name in names if name.startswith(f"{MAIN}.")}
+    return {name: main_digest(defined[key]) for name, key in own.items() if key in defined}
 
 
 def _dotted_names(value: Any) -> Iterator[str]:
@@ -161,7 +191,7 @@ def _dotted_names(value: Any) -> Iterator[str]:
 
 def _locate(top: str, path: Sequence[str]) -> list[str]:
     """Return the file or folders of a top-level name; none if it is installed or unknown."""
-    if top in sys.stdlib_module_names or top in ("tokenmill", "__main__", ""):
+    if top in sys.stdlib_module_names or top in ("tokenmill", MAIN, ""):
         return []
     spec = PathFinder.find_spec(top, list(path))
     if spec is None or spec.origin is None:  # some editable installs have a finder of their own

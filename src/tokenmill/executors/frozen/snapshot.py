@@ -112,7 +112,7 @@ class Snapshot:
                 file.path: (file.status.st_size, file.status.st_mtime_ns, file.digest)
                 for file in (*own.values(), *self._package.values())
             },
-            jobs={job.name: modules.digests(job) for job in jobs},
+            jobs={job.name: modules.digests(job, jobs) for job in jobs},
         )
 
     def store(self, run_url: str) -> None:

@@ -53,17 +53,18 @@ def prepare_code(run_url: str, nodes: Mapping[str, Node], executor: Executor, *,
         is_successor: this driver takes over from another, so it keeps the snapshot.
     """
     frozen = read_frozen(run_url)
+    jobs = [node.job for node in nodes.values()]
     folders = site_folders(executor.site) if isinstance(executor, FreezesCode) else []
     if not isinstance(executor, FreezesCode) or not can_freeze(run_url):
         _leave_snapshot(run_url, frozen, executor)
         frozen = None
     elif frozen is None or not (is_successor or executor.code.keeps_snapshot):
-        frozen = _freeze(run_url, Snapshot([node.job for node in nodes.values()], executor.site), frozen)
+        frozen = _freeze(run_url, Snapshot(jobs, executor.site), frozen)
     elif os.path.exists(path := snapshot_path(run_url, frozen)):  # else the scripts report it
         check_packages(path, "driver" if is_successor and variable("SLURM_JOB_ID") else "submitter")
     modules = UserModules(folders)
     for name, node in nodes.items():
-        digests = frozen.jobs.get(name, {}) if frozen else modules.digests(node.job)
+        digests = frozen.jobs.get(name, {}) if frozen else modules.digests(node.job, jobs)
         if not frozen:  # else each launch records them, since queued tasks keep their snapshot
             record_modules(node.folder, digests)
         if not is_successor:

@@ -13,12 +13,22 @@ from collections.abc import Mapping
 from typing import Any, cast
 
 from tokenmill.allowed_code import is_allowed
+from tokenmill.checkpoint_index import LAYER_CODE_KEY, State
+from tokenmill.code_digests import class_digests
 from tokenmill.custom import check_fields, import_custom, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers.protocol import FeedForward, Layer, Mixer, Norm
 from tokenmill.values import Place, build, plain
 
-__all__ = ["BASES", "NamedLayer", "build_layer", "find_layer"]
+__all__ = [
+    "BASES",
+    "NamedLayer",
+    "build_layer",
+    "changed_code_warning",
+    "find_layer",
+    "layer_classes",
+    "layer_code",
+]
 
 BASES: Mapping[str, type[Layer]] = {"mixer": Mixer, "feed_forward": FeedForward, "norm": Norm}
 """Field of a model's config -> the base of the classes that it may name."""
@@ -58,6 +68,37 @@ def build_layer(field: str, values: Mapping[str, Any], place: Place) -> Layer:
     """Do as ``find_layer``, for values that a user wrote at ``place``."""
     kind = NamedLayer.checked(values, str(place))["kind"]
     return _build(_find_class(field, kind, str(place.at("kind"))), values, place)
+
+
+def layer_classes(sizes: Mapping[str, Any]) -> dict[str, str]:
+    """Return field -> dotted name, for the custom layers in the plain values of a model; none is imported."""
+    kinds = {name: sizes[name].get("kind") for name in BASES if isinstance(sizes.get(name), Mapping)}
+    return {name: kind for name, kind in kinds.items() if isinstance(kind, str) and "." in kind}
+
+
+def layer_code(sizes: Mapping[str, Any]) -> dict[str, dict[str, str]]:
+    """Return what a checkpoint's ``extra`` records of the code of a model's custom layers, if it has any."""
+    digests: dict[str, str] = {}
+    for field, name in layer_classes(sizes).items():
+        digests |= class_digests(_find_class(field, name, f"model.{field}"))
+    return {LAYER_CODE_KEY: digests} if digests else {}
+
+
+def changed_code_warning(state: State, where: str) -> str:
+    """Return a warning if a checkpoint's layers were trained with other code than today's; else nothing.
+
+    Raises:
+        ConfigError: as ``find_layer``.
+    """
+    recorded = state.extra.get(LAYER_CODE_KEY, {})
+    now = layer_code(state.model).get(LAYER_CODE_KEY, {}) if recorded else {}
+    changed = [name for name, digest in now.items() if recorded.get(name, digest) != digest]
+    if not changed:
+        return ""
+    return (
+        f"the code of {', '.join(changed)} has changed since {where} was trained, so the model may give "
+        "other results; for the trained model, put the earlier code first on PYTHONPATH"
+    )
 
 
 @functools.lru_cache(maxsize=64)
@@ -105,4 +146,5 @@ def _find_class(field: str, name: str, where: str) -> type[Layer]:
             where=f"{where}, {source_of(cls)}",
             expected=f"a subclass of {base.__module__}.{base.__name__} whose method build makes the module",
         )
+    class_digests(cls)  # now, while its files are still those that were imported
     return cls

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from tokenmill.checkpoint_index import INDEX_NAME
+from tokenmill.checkpoint_index import INDEX_NAME, LAYER_CODE_KEY
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
@@ -67,7 +67,7 @@ def run(config: AverageConfig, task: Task) -> None:
     extra = {
         key: value
         for key, value in newest.state.extra.items()
-        if key in ("config", "context_len", "tokenizer_sha256")
+        if key in ("config", "context_len", "tokenizer_sha256", LAYER_CODE_KEY)
     }
     extra["average_of"] = [{"step": step, "share": share} for step, share in rows]
     means = ((name, _mean(name, sources, shares)) for name in newest.names if name.startswith("model."))

@@ -29,6 +29,7 @@ from tokenmill.checkpoint_index import (
 )
 from tokenmill.errors import FormatError, IdentityError, StorageError
 from tokenmill.executors.job import Task
+from tokenmill.models.layers.named import layer_code
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group, barrier, broadcast
 from tokenmill.training.checkpointing.recovery import Recovery, set_aside
@@ -153,6 +154,7 @@ class Checkpointer:
             "tokenizer_sha256": self._identity.tokenizer_sha256,
             "counters": dict(counters or {}),
             "tokenmill": __version__,
+            **layer_code(self._identity.model),
         }
         if self._identity.context_len:
             extra[CONTEXT_KEY] = self._identity.context_len

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from tokenmill import checkpoint
 from tokenmill.checkpoint import Checkpoint, State
-from tokenmill.checkpoint_index import CONTEXT_KEY, NEW_TOKENS_KEY, ORIGIN_KEY
+from tokenmill.checkpoint_index import CONTEXT_KEY, LAYER_CODE_KEY, NEW_TOKENS_KEY, ORIGIN_KEY
 from tokenmill.errors import IdentityError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import (
@@ -42,7 +42,7 @@ __all__ = ["SHARD_BYTES", "grow_model", "run"]
 
 SHARD_BYTES = 1_000_000_000
 """Bytes of weights per file of a grown checkpoint; this much is held in memory."""
-_KEPT_KEYS = ("config", CONTEXT_KEY, MULTIMODAL_KEY, ORIGIN_KEY)
+_KEPT_KEYS = ("config", CONTEXT_KEY, LAYER_CODE_KEY, MULTIMODAL_KEY, ORIGIN_KEY)
 _MAX_SHOWN = 20
 
 

@@ -1,0 +1,162 @@
+"""A user's code that is not allowed, has changed, or lacks a package: what is said, and when."""
+
+import json
+import shlex
+import socket
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from training_programs import write_tokens
+
+import tokenmill
+from tokenmill import allowed_code, values
+from tokenmill.custom import import_custom
+from tokenmill.errors import ConfigError, JobError, TokenmillError
+
+LAYER = """
+import torch
+from dataclasses import dataclass
+from tokenmill.models.layers.protocol import FeedForward
+
+class Module(torch.nn.Linear):
+    def forward(self, x):
+        return super().forward(x).tanh()
+
+@dataclass(frozen=True, kw_only=True)
+class Cell(FeedForward):
+    def build(self, config, layer, layout):
+        return Module(config.hidden_size, config.hidden_size)
+"""
+ENTRY = """
+from dataclasses import dataclass
+
+@dataclass(frozen=True, kw_only=True)
+class CellConfig:
+    size: int = 1
+
+def cell_job(config: CellConfig, task):
+    with task.output("out/value") as file:
+        file.write(str(1 // DIVISOR).encode())
+"""
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(allowed_code, "_allowed", set())
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)  # an edit within a second would not be seen
+    monkeypatch.setitem(sys.modules, "__main__", type(sys)("__main__"))
+    yield
+    sys.modules.pop("my_cell", None)
+
+
+def run_cell(source: str) -> None:
+    exec(source, vars(sys.modules["__main__"]))
+
+
+def run_job(job: dict[str, Any], run_dir: str = "run", **inputs: str) -> Any:
+    Path("mine.yaml").write_text(json.dumps({"name": "mine", "inputs": inputs, "jobs": {"one": job}}))
+    return tokenmill.run("mine.yaml", run_dir, executor="local", quiet=True)
+
+
+def test_a_redefined_function_is_noticed_and_a_new_run_takes_it(caplog: pytest.LogCaptureFixture) -> None:
+    job = {"entry": "__main__.cell_job"}
+    for source in (ENTRY, "\n\n" + ENTRY):  # the same code on other lines
+        run_cell(source + "DIVISOR = 1")
+        run_job(job)
+    assert "has changed" not in caplog.text
+    run_cell(ENTRY.replace("1 //", "7 //"))
+    run_job(job)
+    assert "job one: its code has changed since it began" in caplog.text
+    assert "then this call" in caplog.text
+    run_job(job, "other")
+    assert {path.read_text() for path in Path("other/jobs").rglob("value*")} == {"7"}
+
+
+def test_an_old_failure_is_called_old() -> None:
+    run_cell(ENTRY + "DIVISOR = 0")
+    job = {"entry": "__main__.cell_job", "resources": {"max_attempts": 1}}
+    with pytest.raises(JobError) as first:
+        run_job(job)
+    assert "earlier command" not in first.value.fix
+    run_cell("DIVISOR = 1")
+    with pytest.raises(JobError, match="of one are from an earlier command and were not tried again"):
+        run_job(job)
+
+
+def test_a_missing_dependency_is_named_with_line_and_host(tmp_path: Path) -> None:
+    Path("my_cell.py").write_text("\nimport only_on_login_host\n")
+    for load in (
+        lambda: import_custom("my_cell.Cell", "class", "model.mixer"),
+        lambda: values.load_entry("my_cell.run"),
+    ):
+        with pytest.raises(TokenmillError, match="only_on_login_host") as caught:
+            load()
+        assert f"{tmp_path}/my_cell.py line 2, host {socket.gethostname()}" in caught.value.where
+
+
+def train(kind: str) -> None:
+    config = {"preset": "test", "seq_len": 16, "num_steps": 2, "schedule": {"warmup_steps": 1}}
+    job = {"entry": "tokenmill.training.trainer.run", "inputs": {"tokens": "tokens"}, "layout": "gang"}
+    job["config"] = config | {"model_changes": {"feed_forward": {"kind": kind}}}
+    run_job(job, tokens="a.tokens")
+
+
+def test_a_redefined_module_behind_a_layer_is_noticed(caplog: pytest.LogCaptureFixture) -> None:
+    write_tokens(Path("a.tokens").absolute(), seed=0)
+    for source in (LAYER, LAYER, LAYER.replace("tanh", "relu")):
+        assert "has changed" not in caplog.text
+        run_cell(source)
+        train("__main__.Cell")
+    assert "kept as it is: __main__.Cell" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_checkpoint_needs_the_jobs_permission_and_notices_an_edit(
+    caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Path("my_cell.py").write_text(LAYER)
+    Path("texts.jsonl").write_text(
+        "".join(json.dumps({"id": str(n), "text": "the quick brown fox " * 40}) + "\n" for n in range(40))
+    )
+    Path("chats.jsonl").write_text(json.dumps({"prompt": "the", "completion": "fox"}) + "\n")
+    Path("items.jsonl").write_text(
+        json.dumps({"id": "0", "task": "mine", "query": "the", "choices": [" fox", " dog"], "gold": 0})
+    )
+    example = Path(__file__).parents[1] / "examples" / "own_ideas" / "layers.yaml"
+    overrides = {
+        "inputs.documents": "texts.jsonl",
+        "jobs.train.config.model_changes": {"feed_forward": {"kind": "my_cell.Cell"}},
+    }
+    tokenmill.run(example, "run", overrides, executor="local")
+    assert "--temperature 0.8 --allow-module my_cell" in capsys.readouterr().out
+
+    # This process has imported and allowed the module, which is of no use to a job.
+    with pytest.raises(ConfigError, match="--allow-module my_cell"):
+        tokenmill.evaluate("run", tasks="items.jsonl", run_dir="scores")
+    tuning = {
+        "inputs.model": "run:train.checkpoint",
+        "inputs.tokenizer": "run:tokenizer.tokenizer",
+        "inputs.conversations": "chats.jsonl",
+        "jobs.examples.config.chat_template": "plain",
+        "jobs.examples.config.max_tokens": 32,
+    }
+    with pytest.raises(ConfigError, match="not allowed") as refused:
+        tokenmill.run("sft", "tuned", tuning)
+    assert not Path("scores").exists()
+    assert not Path("tuned").exists()
+    key, _, value = shlex.split(refused.value.fix.partition("--set")[2].partition(";")[0])[0].partition("=")
+    assert (key, value) == ("jobs.sft.allow_modules", "[my_cell]")
+
+    for source, is_changed in ((LAYER, False), (LAYER.replace("tanh", "relu"), True)):
+        Path("my_cell.py").write_text(source)
+        del sys.modules["my_cell"]
+        tokenmill.load_model("run", device="cpu", quiet=True).close()
+        assert ("the code of my_cell has changed" in caplog.text) == is_changed
+        capsys.readouterr()
+        tokenmill.plan("sft", "tuned", tuning | {key: ["my_cell"]}, quiet=True)
+        assert ("sft: the code of my_cell has changed" in capsys.readouterr().err) == is_changed
