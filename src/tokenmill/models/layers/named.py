@@ -80,7 +80,7 @@ def layer_code(sizes: Mapping[str, Any]) -> dict[str, dict[str, str]]:
     """Return what a checkpoint's ``extra`` records of the code of a model's custom layers, if it has any."""
     digests: dict[str, str] = {}
     for field, name in layer_classes(sizes).items():
-        digests |= class_digests(_find_class(field, name, f"model.{field}"))
+        digests |= class_digests(cast("Any", _find_class(field, name, f"model.{field}")))
     return {LAYER_CODE_KEY: digests} if digests else {}
 
 
@@ -146,5 +146,5 @@ def _find_class(field: str, name: str, where: str) -> type[Layer]:
             where=f"{where}, {source_of(cls)}",
             expected=f"a subclass of {base.__module__}.{base.__name__} whose method build makes the module",
         )
-    class_digests(cls)  # now, while its files are still those that were imported
+    class_digests(cast("Any", cls))  # now, while its files are still those that were imported
     return cls
