@@ -5,6 +5,7 @@ Hugging Face folder, OWNER/NAME         ├──▶ engine, tokenizer
 GGUF file                              ─┘
 """
 
+import logging
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -13,7 +14,7 @@ from typing import Any
 import torch
 
 from tokenmill import storage
-from tokenmill.allowed_code import allow_modules
+from tokenmill.allowed_code import allow_imports
 from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.errors import InputError
 from tokenmill.executors.inputs.model_names import hub_name, open_hub_model, path_or_hub
@@ -28,6 +29,7 @@ from tokenmill.kernels.cpu.panel_products import has_panel_kernels
 from tokenmill.models.by_name import fetch_model
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
+from tokenmill.models.layers.named import changed_code_warning
 from tokenmill.models.stored import StoredModel, find_model
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
@@ -63,7 +65,7 @@ def load_model(
     tokenizer: str = "",
     known: Tokenizer | None = None,
     world: World | None = None,
-    allow_code: Sequence[str] = (),
+    allow_modules: Sequence[str] = (),
 ) -> LoadedModel:
     """Load a model, or a rank's part of it.
 
@@ -74,7 +76,7 @@ def load_model(
         tokenizer: its file, its folder or ``RUN:job.port``; empty: the model's own.
         known: a loaded tokenizer, reused if the checkpoint was trained with it.
         world: the ranks that divide the model, which all make this call; None: the whole model.
-        allow_code: modules or packages that a checkpoint may import for its custom layers.
+        allow_modules: modules or packages that a checkpoint may import for its custom layers.
 
     Raises:
         ConfigError: the model does not fit into memory, or needs code that is not allowed.
@@ -82,7 +84,7 @@ def load_model(
         FormatError: a file is damaged, or the model is of a family that is not known.
         IdentityError: the model was trained with another tokenizer.
     """
-    allow_modules(allow_code)
+    allow_imports(allow_modules)
     config = resolve_engine(config if world is None else replace(config, device=str(world.device)))
     url = folder_of(place, "checkpoint")
     refuse_adapter(url, place)
@@ -142,6 +144,8 @@ def checkpoint_engine(
     """Engine of a checkpoint under a resolved config; otherwise as ``load_model`` and ``check_memory``."""
     sizes, world = TransformerConfig(**checkpoint.state.model), world or lone_world(config)
     check_memory(sizes, config, where=where, num_ranks=world.mesh.world_size, is_job=is_job)
+    if (warning := changed_code_warning(checkpoint.state, where)) and world.everyone.rank == 0:
+        logging.getLogger("tokenmill.inference").warning("warning: %s", warning)
     model = load_part(sizes, checkpoint_tensors(checkpoint), world, DTYPES[config.dtype], config.weights)
     return Engine(model, config, checkpoint.state)
 
