@@ -289,6 +289,8 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueView | None)
         message = (
             "a queued controller continues it" if is_continued else _stopped_message(folder, launch, message)
         )
+    elif activity.kind == "running" and folder.job.layout == "gang":
+        state, message = "running", message or "its nodes are allocated, and its ranks are starting"
     elif launch:
         message = message or _submission_message(folder, launch)
     return JobStatus(

@@ -3,6 +3,7 @@
 import json
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 from entries import SUPPORT, make_recipe
@@ -13,6 +14,7 @@ from tokenmill.executors.backends.slurm import client, controller
 from tokenmill.executors.backends.slurm.controller import controller_names
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.backends.slurm.supervisor import driver_watch
 from tokenmill.executors.backends.slurm.supervisor.driver_watch import LOST_SECONDS, DriverWatch
 from tokenmill.executors.control import driver_lock
 from tokenmill.executors.control.driver_lock import lock_run, mark_substitute
@@ -42,65 +44,116 @@ def watch_until_event(run):
     while not (events := read_events(str(run))):
         assert time.monotonic() < deadline
         watch.poll()
-        clock.now += LOST_SECONDS
+        clock.now = LOST_SECONDS
         time.sleep(0.05)
     watch.poll()
     [event] = events.values()
     return event
 
 
-def test_a_lost_driver_is_replaced_once_by_a_controller(fake_slurm, text_folder, tmp_path):
+@pytest.fixture
+def run(fake_slurm, text_folder, tmp_path):
     run = tmp_path / "run"
     recipe = make_recipe(text_folder)
     write_run(recipe, str(run), lay_out(recipe, str(run)))
+    return run
+
+
+@pytest.fixture
+def submitted(monkeypatch):
+    """The commands that watches start, each of which succeeds without queueing anything."""
+    commands = []
+
+    def start(command, **_):
+        commands.append(command)
+        return SimpleNamespace(poll=lambda: 0, wait=lambda seconds: 0)
+
+    stand_in = SimpleNamespace(Popen=start, DEVNULL=None, TimeoutExpired=TimeoutError)
+    monkeypatch.setattr(driver_watch, "subprocess", stand_in)
+    monkeypatch.setattr("tokenmill.executors.backends.slurm.queue_view.run_client", lambda *_, **__: "")
+    return commands
+
+
+def watch_for(seconds, run, num_watches=1):
+    clock = Clock()
+    watches = [DriverWatch(str(run), clock) for _ in range(num_watches)]
+    while clock.now <= seconds:
+        for watch in watches:
+            watch.poll()
+        clock.now += LOST_SECONDS
+    return watches[0]
+
+
+def test_a_lost_driver_is_replaced_by_one_controller(run, tmp_path):
     site = tmp_path / "lab.yaml"
     site.write_text(f"variables: {{PYTHONPATH: {SUPPORT}}}\nflags: {{hold: true}}\n")
     save_placement(str(run), PlacementOptions(executor="slurm", site=str(site)))
     leave_heartbeat(run)
     event = watch_until_event(run)
     assert (event.kind, event.details["has_substitute"]) == ("driver_lost", True)
+    watch_for(3 * LOST_SECONDS, run).finish()
     [name] = controller_names(str(run))
     assert name.startswith(driver_lock._CONTROLLER_NAMES[0])
 
 
-def test_the_alert_has_the_command_if_no_controller_can_be_submitted(tmp_path):
-    leave_heartbeat(tmp_path)
-    event = watch_until_event(tmp_path)
-    assert f"Type `tokenmill resume {tmp_path} --controller job`" in event.text
+def test_the_alert_has_the_command_if_no_controller_can_be_submitted(run):
+    leave_heartbeat(run)  # the run has no site
+    assert f"Type `tokenmill resume {run} --controller job`" in watch_until_event(run).text
 
 
-def test_of_several_gangs_only_the_first_submits_a_substitute(tmp_path, monkeypatch):
-    commands = []
-    monkeypatch.setattr("subprocess.Popen", lambda command, **_: commands.append(command))
-    mark_substitute(str(tmp_path))  # the mark for an earlier driver does not count
-    mark = (tmp_path / "substitute.json").read_bytes()
-    leave_heartbeat(tmp_path)
-    (tmp_path / "substitute.json").write_bytes(mark)
+def test_of_several_gangs_only_the_first_submits_a_substitute(run, submitted):
+    mark_substitute(str(run))  # the mark for an earlier driver does not count
+    mark = (run / "substitute.json").read_bytes()
+    leave_heartbeat(run)
+    (run / "substitute.json").write_bytes(mark)
+    watch_for(LOST_SECONDS, run, num_watches=3)
+    assert len(submitted) == 1
+
+
+def test_a_substitute_that_dies_at_its_start_is_replaced_ever_more_slowly(run, submitted):
+    leave_heartbeat(run)
+    watch_for(16 * LOST_SECONDS, run)
+    assert len(submitted) == 4  # after 1, 3, 7 and 15 times the first wait
+    assert len(read_events(str(run))) == 1
+
+
+def test_a_supervisor_that_ends_does_not_wait(run, submitted):
+    leave_heartbeat(run)
+    watch_for(0, run).finish()
+    assert (len(submitted), len(read_events(str(run)))) == (1, 1)
+
+
+def test_a_controller_that_left_no_successor_is_replaced_by_one_that_does_not_give_way(run, submitted):
+    with lock_run(str(run), is_brief=True):
+        pass
+    watch_for(LOST_SECONDS, run)
+    assert not submitted, "this run never had a controller"
+    (run / "controllers/0123abcd").mkdir(parents=True)
+    (run / "controllers/0123abcd/intent.json").write_text('{"kind": "job", "owner": "me"}')
+    watch_for(LOST_SECONDS, run)
+    assert len(submitted) == 1
+    assert not (run / "substitute.json").exists()
+
+
+@pytest.mark.parametrize("case", ["released", "cancelled", "outage", "renewed"])
+def test_no_other_driver_is_replaced(run, submitted, case):
     clock = Clock()
-    watches = [DriverWatch(str(tmp_path), clock) for _ in range(3)]
-    for _ in range(2):
-        for watch in watches:
-            watch.poll()
-        clock.now += LOST_SECONDS
-    assert len(commands) == 1
-
-
-@pytest.mark.parametrize("case", ["released", "controller", "outage", "renewed"])
-def test_no_other_driver_is_replaced(tmp_path, case):
-    clock = Clock()
-    watch = DriverWatch(str(tmp_path), clock)
-    leave_heartbeat(tmp_path, is_controller=case == "controller")
+    watch = DriverWatch(str(run), clock)
+    leave_heartbeat(run)
     watch.poll()
     clock.now += LOST_SECONDS
     if case == "released":
-        (tmp_path / "driver.json").unlink()
+        (run / "driver.json").unlink()
+    elif case == "cancelled":
+        for folder in run.glob("jobs/*"):
+            (folder / "cancelled.json").write_text("{}")
     elif case == "outage":
         watch.reset()
-    elif case == "renewed":
-        heartbeat = json.loads((tmp_path / "driver.json").read_text())
-        (tmp_path / "driver.json").write_text(json.dumps(heartbeat | {"number": 2}))
+    else:
+        heartbeat = json.loads((run / "driver.json").read_text())
+        (run / "driver.json").write_text(json.dumps(heartbeat | {"number": 2}))
     watch.poll()
-    assert not (tmp_path / "substitute.json").exists()
+    assert not submitted
 
 
 @pytest.mark.parametrize("is_substitute", [True, False])

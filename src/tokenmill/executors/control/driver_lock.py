@@ -25,7 +25,7 @@ from tokenmill.errors import IdentityError, InputError, TokenmillError
 from tokenmill.executors.leases import machine_id, start_time
 from tokenmill.executors.run_state import DRIVER_SILENCE_SECONDS, driver_of
 
-__all__ = ["DriverLock", "TakenOverError", "abandoned_lock", "mark_substitute"]
+__all__ = ["DriverLock", "TakenOverError", "abandoned_lock", "mark_substitute", "newest_claim"]
 
 MAX_BRIEF_SECONDS = 30.0
 """Time for which a gate, or a command with --detach, is waited for."""
@@ -65,6 +65,12 @@ def newest_epoch(run_url: str) -> int:
     """Number of the last claim; 0 if there was none."""
     names = storage.list_names(storage.join(run_url, "drivers"))
     return max((int(name.removesuffix(".json")) for name in names), default=0)
+
+
+def newest_claim(run_url: str) -> dict[str, Any]:
+    """Return the claim of the last driver; empty if there was none."""
+    epoch = newest_epoch(run_url)
+    return dict(storage.read_json(storage.join(run_url, "drivers", f"{epoch:06d}.json"))) if epoch else {}
 
 
 def abandoned_lock(run_url: str) -> dict[str, Any] | None:

@@ -124,8 +124,7 @@ class _Supervisor:
             while (code := self._start_step(step)) is None:
                 step += 1
         finally:
-            self._watch.report("ended")
-            self._watch.send_alerts(wait=True)
+            self._watch.finish()
             self._host_watch.close()
         return code
 

@@ -127,6 +127,13 @@ class StepWatch:
                 _log.warning("the supervisor cannot read the run folder: %s", error)
             return False
 
+    def finish(self) -> None:
+        """Record the supervisor's end, see to it that the run has a driver, and send the last alerts."""
+        self.report("ended")
+        with contextlib.suppress(OSError, TokenmillError):
+            self._driver_watch.finish()
+        self.send_alerts(wait=True)
+
     def send_alerts(self, *, wait: bool = False) -> None:
         """Deliver new events if the run has no driver to do so, as far as this node reaches the targets."""
         run_url = self._folder.run_url
