@@ -47,6 +47,11 @@ def test_a_named_class_is_allowed_in_all_jobs_and_its_defaults_are_recorded(docu
     assert train.config["model_changes"]["mixer"] == {"kind": "own_ideas.layers.ShortConvolution", "size": 3}
 
 
+def test_a_name_without_kind_gets_the_right_spelling(documents: str) -> None:
+    with pytest.raises(ConfigError, match=r"write \{kind: own_ideas.layers.ShortConvolution\}"):
+        recipes.load_recipe(RECIPE, [documents, f"{MIXER}=own_ideas.layers.ShortConvolution"])
+
+
 @pytest.mark.parametrize(
     ("override", "message"),
     [

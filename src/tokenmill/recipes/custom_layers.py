@@ -14,7 +14,7 @@ from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.executors.ports import role_of_entry
 from tokenmill.recipes.draft import RecipeDraft
-from tokenmill.values import Place, check_value, plain
+from tokenmill.values import Place, check_value, plain, wrong_value
 
 __all__ = ["check_stored_layers", "complete_custom_layers", "share_allowed_code"]
 
@@ -108,9 +108,11 @@ def _permission(recipe: Recipe, job: Job, modules: list[str], *, has_file: bool)
 
 def _complete(value: Any, place: Place, modules: list[str]) -> Any:
     """Return a part of a config with its layers completed, and append their modules to ``modules``."""
+    is_layer = place.path[-1] in _LAYER_KEYS and place.path[-2] in _MODEL_KEYS
+    if is_layer and isinstance(value, str) and "." in value:
+        raise wrong_value(value, "a mapping", place, f"write {{kind: {value}}}")
     if not isinstance(value, Mapping):
         return value
-    is_layer = place.path[-1] in _LAYER_KEYS and place.path[-2] in _MODEL_KEYS
     if not (is_layer and "." in str(value.get("kind"))):
         return {key: _complete(item, place.at(key), modules) for key, item in value.items()}
     from tokenmill.models.layers.named import build_layer  # deferred: few recipes get here
