@@ -125,8 +125,7 @@ def print_next(report: Mapping[str, Any], run_dir: str) -> None:
     print(f"results: {latest}/")
     print(_wrap(" ".join(ports)))
     kinds = {port.partition("/")[2] for port in ports}
-    jobs = read_run(storage.absolute(run_dir))["recipe"]["jobs"]
-    modules = sorted({module for job in jobs for module in job.get("allow_modules", ())})
+    modules = _allowed_modules(run_dir)
     model = shlex.quote(run_dir)
     allowed = "".join(f" --allow-module {module}" for module in modules)
     if "sweep" in report:  # the commands below would take the last member, not the best
@@ -144,6 +143,14 @@ def print_next(report: Mapping[str, Any], run_dir: str) -> None:
             print(f"export it: tokenmill export {model} FOLDER")
     elif "checkpoint" in kinds:
         print(f'ask the model: tokenmill generate {model} "The first words" --temperature 0.8{allowed}')
+
+
+def _allowed_modules(run_dir: str) -> list[str]:
+    """Return the modules that a run allows for custom layers; none if the folder has only its results."""
+    if not storage.exists(storage.join(run_dir, "run.json")):
+        return []
+    jobs = read_run(run_dir)["recipe"]["jobs"]
+    return sorted({module for job in jobs for module in job.get("allow_modules", ())})
 
 
 def _print_losses(figures: Sequence[Mapping[str, Any]]) -> None:
