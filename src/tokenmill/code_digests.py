@@ -14,19 +14,23 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-__all__ = ["MAIN", "class_digests", "main_digest"]
+__all__ = ["MAIN", "class_digests", "main_digest", "module_digests"]
 
 MAIN = "__main__"
 _CONSTANTS = (str, bytes, int, float, complex, type(None))
 
 
-@functools.cache  # a file that is edited later is not what this process runs
 def class_digests(cls: type) -> dict[str, str]:
-    """Return module -> digest, for the modules of a class and what they import from their own packages.
+    """Return ``module_digests``, and for a class in ``__main__`` also its own digest under its name."""
+    # Not cached: a notebook can redefine what a class uses without redefining the class.
+    own = {f"{MAIN}.{cls.__name__}": main_digest(cls)} if cls.__module__ == MAIN else {}
+    return own | module_digests(cls)
 
-    A class in ``__main__`` is listed by its own name.
-    """
-    digests = {f"{MAIN}.{cls.__name__}": main_digest(cls)} if cls.__module__ == MAIN else {}
+
+@functools.cache  # a file that is edited later is not what this process runs
+def module_digests(cls: type) -> dict[str, str]:
+    """Return module -> digest, for the modules of a class and what they import from their own packages."""
+    digests: dict[str, str] = {}
     waiting = [base.__module__ for base in cls.__mro__]
     packages = {name.partition(".")[0] for name in waiting} - {MAIN, "tokenmill", *sys.stdlib_module_names}
     seen: set[str] = set()

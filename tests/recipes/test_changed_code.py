@@ -13,6 +13,7 @@ from training_programs import write_tokens
 
 import tokenmill
 from tokenmill import allowed_code, values
+from tokenmill.code_digests import class_digests
 from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError, JobError, TokenmillError
 
@@ -113,6 +114,14 @@ def test_a_redefined_module_behind_a_layer_is_noticed(caplog: pytest.LogCaptureF
         run_cell(source)
         train("__main__.Cell")
     assert "kept as it is: __main__.Cell" in caplog.text
+
+
+def test_the_digest_of_a_layer_follows_a_module_that_alone_is_redefined() -> None:
+    run_cell(LAYER)
+    layer = sys.modules["__main__"].Cell
+    before = class_digests(layer)
+    run_cell(LAYER.partition("@dataclass")[0].replace("tanh", "relu"))
+    assert class_digests(layer) != before
 
 
 @pytest.mark.slow

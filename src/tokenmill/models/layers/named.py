@@ -14,7 +14,7 @@ from typing import Any, cast
 
 from tokenmill.allowed_code import is_allowed
 from tokenmill.checkpoint_index import LAYER_CODE_KEY, State
-from tokenmill.code_digests import class_digests
+from tokenmill.code_digests import class_digests, module_digests
 from tokenmill.custom import check_fields, import_custom, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers.protocol import FeedForward, Layer, Mixer, Norm
@@ -146,5 +146,5 @@ def _find_class(field: str, name: str, where: str) -> type[Layer]:
             where=f"{where}, {source_of(cls)}",
             expected=f"a subclass of {base.__module__}.{base.__name__} whose method build makes the module",
         )
-    class_digests(cast("Any", cls))  # now, while its files are still those that were imported
+    module_digests(cast("Any", cls))  # now, while its files are still those that were imported
     return cls
