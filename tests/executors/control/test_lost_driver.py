@@ -21,6 +21,7 @@ from tokenmill.executors.control.driver_lock import lock_run, mark_substitute
 from tokenmill.executors.control.outage import SCHEDULER_ALERT_SECONDS, SchedulerOutage
 from tokenmill.executors.events import read_events
 from tokenmill.executors.graph import lay_out, write_run
+from tokenmill.executors.run_state import folders_of
 
 
 class Clock:
@@ -133,6 +134,19 @@ def test_a_controller_that_left_no_successor_is_replaced_by_one_that_does_not_gi
     watch_for(LOST_SECONDS, run)
     assert len(submitted) == 1
     assert not (run / "substitute.json").exists()
+
+
+@pytest.mark.parametrize("has_died", [False, True])
+def test_a_controller_that_has_ended_a_failed_run_is_not_replaced(run, submitted, monkeypatch, has_died):
+    monkeypatch.setenv("SLURM_JOB_NAME", "tokenmill-job-0123abcd-c0")
+    (run / "controllers/0123abcd").mkdir(parents=True)
+    (run / "controllers/0123abcd/intent.json").write_text('{"kind": "job", "owner": "me"}')
+    folders_of(str(run))["upper"].quarantine(0, "it has failed")  # the other jobs wait for this one
+    leave_heartbeat(run)
+    if not has_died:
+        (run / "driver.json").unlink()
+    watch_for(0, run).finish()
+    assert len(submitted) == len(read_events(str(run))) == has_died
 
 
 @pytest.mark.parametrize("case", ["released", "cancelled", "outage", "renewed"])

@@ -17,7 +17,7 @@ from typing import Any
 from tokenmill.executors.backends.slurm.queue_view import controllers_of
 from tokenmill.executors.control.driver_lock import abandoned_lock, mark_substitute, newest_claim
 from tokenmill.executors.events import Event, record_event
-from tokenmill.executors.run_state import driver_of, folders_of, queue_of
+from tokenmill.executors.run_state import driver_of, folders_of, queue_of, read_run
 
 __all__ = ["DriverWatch"]
 
@@ -87,8 +87,7 @@ class DriverWatch:
     def _replace(self, driver: Mapping[str, Any]) -> None:
         """Start the submission of a controller, unless the run has one or needs none."""
         self._postpone()
-        folders = folders_of(self._run_url).values()
-        if all(folder.manifest() is not None or folder.is_cancelled() for folder in folders):
+        if not self._needs_driver():
             return
         queue = queue_of(self._run_url)
         if queue.listed is None:
@@ -106,6 +105,26 @@ class DriverWatch:
         command = [sys.executable, "-m", "tokenmill.cli", "drive", self._run_url]
         command += ["--controller", "job", "--detach"]
         self._submitter = subprocess.Popen(command, stdin=subprocess.DEVNULL), driver
+
+    def _needs_driver(self) -> bool:
+        """Return whether a job can still run, or a driver has died before it could report a failure.
+
+        A controller ends as soon as no job can run, which may be before the last gang has left its nodes.
+        """
+        has_died = abandoned_lock(self._run_url) is not None
+        folders = folders_of(self._run_url)
+        blocked: set[str] = set()
+        for row in read_run(self._run_url)["jobs"]:
+            folder = folders[row["name"]]
+            if folder.manifest() is not None:
+                continue
+            if folder.is_cancelled() or (
+                not has_died and (folder.quarantined() or blocked & set(row["parents"]))
+            ):
+                blocked.add(row["name"])
+            else:
+                return True
+        return False
 
     def _collect(self) -> None:
         """Record the alert once the submission has ended."""
