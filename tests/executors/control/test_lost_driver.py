@@ -124,6 +124,16 @@ def test_a_supervisor_that_ends_does_not_wait(run, submitted):
     assert (len(submitted), len(read_events(str(run)))) == (1, 1)
 
 
+@pytest.mark.parametrize(("state", "expected"), [("RUNNING", 1), ("COMPLETING", 0)])
+def test_a_run_does_not_come_back_after_scancel_of_all_jobs(run, submitted, monkeypatch, state, expected):
+    line = f"tokenmill-gang-0123abcd-c0|7|me|{state}|low|None"
+    monkeypatch.setattr("tokenmill.executors.backends.slurm.queue_view.run_client", lambda *_, **__: line)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    leave_heartbeat(run)
+    watch_for(0, run).finish()
+    assert len(submitted) == expected
+
+
 def test_a_controller_that_left_no_successor_is_replaced_by_one_that_does_not_give_way(run, submitted):
     with lock_run(str(run), is_brief=True):
         pass

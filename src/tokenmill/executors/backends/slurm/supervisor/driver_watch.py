@@ -11,10 +11,11 @@ import shlex
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from tokenmill.executors.backends.slurm.queue_view import controllers_of
+from tokenmill.environment import variable
+from tokenmill.executors.backends.slurm.queue_view import QueuedJob, controllers_of
 from tokenmill.executors.control.driver_lock import abandoned_lock, mark_substitute, newest_claim
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.run_state import driver_of, folders_of, queue_of, read_run
@@ -29,6 +30,13 @@ _MEMORY_SECONDS = 3600.0
 """Each controller that was submitted within this time doubles the wait for the next."""
 _SUBMIT_SECONDS = 30.0
 _log = logging.getLogger("tokenmill.worker")
+
+
+def _is_own_job_ending(listed: Mapping[str, Sequence[QueuedJob]]) -> bool:
+    """Whether SLURM is ending this supervisor's job. After ``scancel --me`` the run must not come back."""
+    own_id = variable("SLURM_JOB_ID")
+    ending = (job for jobs in listed.values() for job in jobs if job.is_ending)
+    return any(job.job_id.partition("+")[0] == own_id for job in ending)
 
 
 class DriverWatch:
@@ -90,7 +98,7 @@ class DriverWatch:
         if not self._needs_driver():
             return
         queue = queue_of(self._run_url)
-        if queue.listed is None:
+        if queue.listed is None or _is_own_job_ending(queue.listed):
             return
         if queue.has_controller():
             self._due = self._clock() + (LOST_SECONDS if self._submitted_at else _QUEUE_SECONDS)
