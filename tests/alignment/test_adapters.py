@@ -84,7 +84,7 @@ def test_a_training_that_has_begun_with_out_proj_keeps_it(mamba, tmp_path, monke
 
     config = SHORT | {"checkpoint_every_steps": 1}
     with monkeypatch.context() as patch:
-        patch.setattr("tokenmill.alignment.lora.MAMBA_LAYERS", ())  # all layers, as in earlier releases
+        patch.setattr("tokenmill.models.layers.mamba.MambaConfig.lora_layers", ())  # as earlier releases
         patch.setattr("tokenmill.alignment.loop._hand_over", fail)
         with pytest.raises(TrainingError):
             run_job("sft", config, tmp_path / "sft", **mamba)

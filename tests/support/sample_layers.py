@@ -51,6 +51,19 @@ class DocumentMean(Mean):
     masks_documents = True
 
 
+class CheckedMeanModule(MeanModule):
+    """It reads a value, so it cannot run on the meta device."""
+
+    def forward(self, x: Tensor, positions: Tensor | None = None) -> Tensor:
+        assert x.isfinite().all()
+        return super().forward(x, positions)
+
+
+class CheckedMean(Mixer):
+    def build(self, config: TransformerConfig, layer: int, layout: Layout) -> nn.Module:
+        return CheckedMeanModule(config.hidden_size)
+
+
 class SquaredModule(nn.Module):
     def __init__(self, width: int, inner: int, layout: Layout) -> None:
         super().__init__()

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from tokenmill import checkpoint, storage
 from tokenmill.alignment.configs import LoraConfig
-from tokenmill.alignment.lora import MAMBA_LAYERS, adaptable_layers
+from tokenmill.alignment.lora import adaptable_layers
 from tokenmill.alignment.new_tokens import (
     TOKENS_NAME,
     find_lost_stops,
@@ -90,12 +90,13 @@ def check_layers(config: TransformerConfig, lora: LoraConfig) -> tuple[str, ...]
     for name in set(lora.layers) - known:
         raise unknown("layer", name, known, "lora.layers")
     tensor_table(config)
-    if config.mamba is not None and "output" in (lora.layers or known):
-        return (
-            "PEFT refuses an adapter on the layer output (out_proj) of Mamba-2; merge-adapter reads it. "
-            f"For PEFT, train with lora.layers=[{', '.join(MAMBA_LAYERS)}]",
-        )
-    return ()
+    mixer = config.recurrent or config.attention_mixer
+    return tuple(
+        f"PEFT refuses an adapter on the layer {name} ({published}) of {mixer.title}; "
+        f"merge-adapter reads it. For PEFT, train with lora.layers=[{', '.join(mixer.lora_layers)}]"
+        for name, published in mixer.refused_by_peft.items()
+        if name in (lora.layers or known)
+    )
 
 
 def write_adapter(

@@ -26,10 +26,6 @@ from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, leave
 
 __all__: list[str] = []
 
-MAMBA_LAYERS = ("z", "x", "b", "c", "dt")
-"""Layers of Mamba-2 that get adapters by default: the parts of ``in_proj``. PEFT refuses one on ``out_proj``,
-which the fused kernels of Mamba would bypass."""
-
 
 class FrozenLinear(nn.Module):
     """A linear layer whose matrix does not learn.
@@ -161,8 +157,9 @@ class _FrozenProduct(torch.autograd.Function):
 
 
 def with_default_layers(lora: LoraConfig, sizes: TransformerConfig) -> LoraConfig:
-    """Return the options with ``MAMBA_LAYERS`` if the model is a Mamba-2 and they name no layers."""
-    return lora if lora.layers or sizes.mamba is None else replace(lora, layers=MAMBA_LAYERS)
+    """Return the options with the default layers of the model's mixer, unless they name layers."""
+    mixer = sizes.recurrent
+    return lora if lora.layers or mixer is None else replace(lora, layers=mixer.lora_layers)
 
 
 def adaptable_layers(model: nn.Module) -> dict[str, ColumnLinear | RowLinear]:

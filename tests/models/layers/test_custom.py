@@ -2,7 +2,6 @@
 
 import inspect
 import re
-import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -142,16 +141,15 @@ def test_sizes_and_flops_by_hand() -> None:
 
 
 def test_flops_that_grow_with_the_length_are_measured_at_that_length() -> None:
-    """In a new process, as in a plan: after other tests the meta device may fail, and the CPU stands in."""
-    program = f"""
-import sample_layers
-from tokenmill.models.transformer_config import TransformerConfig
-config = TransformerConfig(**{vars(replace(BASE, mixer={"kind": "sample_layers.Mean"}))!r})
-print(config.mixer_of(0).other_flops(config, 0, 100))
-"""
-    folder = Path(sample_layers.__file__).parent
-    printed = subprocess.check_output([sys.executable, "-c", program], cwd=folder, text=True)
-    assert float(printed) == 6 * 100 * BASE.hidden_size
+    config = CUSTOM["nothing stated"]
+    assert config.mixer_of(0).other_flops(config, 0, 100) == 6 * 100 * BASE.hidden_size
+
+
+def test_a_layer_that_needs_values_is_extrapolated_with_a_warning(caplog) -> None:
+    config = replace(BASE, mixer={"kind": "sample_layers.CheckedMean"})
+    assert config.mixer_of(0).other_flops(config, 0, 4096) == 6 * 4096 * BASE.hidden_size
+    [warning] = caplog.messages
+    assert re.search(r"CheckedMean cannot run on the meta device \(.*sample_layers.py", warning)
 
 
 def test_initial_values_are_the_constructors_under_the_runs_seed() -> None:

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, ClassVar
 
 from tokenmill.errors import ConfigError
 from tokenmill.kernels import DELTA_CHUNK
-from tokenmill.models.layers.protocol import BuiltInMixer, ModelConfig, load_with_torch
+from tokenmill.models.layers.protocol import ModelConfig, load_with_torch
+from tokenmill.models.layers.recurrent import RecurrentMixer
 from tokenmill.models.layers.sizes import (
     LocalMicrobatch,
     ParameterShard,
@@ -31,7 +32,7 @@ EXACT_IN_DELTA_NET = ("a_log", "dt_bias")
 
 
 @dataclass(frozen=True, kw_only=True)
-class DeltaNetConfig(BuiltInMixer):
+class DeltaNetConfig(RecurrentMixer):
     """Sizes of Gated DeltaNet; invalid ones raise ConfigError."""
 
     module_name: ClassVar[str] = "delta_net"
@@ -94,31 +95,6 @@ class DeltaNetConfig(BuiltInMixer):
     def title(self) -> str:
         """Its name in messages."""
         return "Gated DeltaNet"
-
-    @property
-    def min_chunk_len(self) -> int:
-        """The convolutions read only the chunk before their own."""
-        return self.conv_size
-
-    def count_parameters(self, config: ModelConfig, layer: int) -> int:
-        """Count the parameters of the whole layer."""
-        return self.num_parameters(config.hidden_size)
-
-    def count_active(self, config: ModelConfig, layer: int) -> int:
-        """Count the weights of the projections."""
-        return self.num_matrix_parameters(config.hidden_size)
-
-    def other_flops(self, config: ModelConfig, layer: int, seq_len: int) -> float:
-        """Count the FLOPs of the recurrence."""
-        return self.scan_flops()
-
-    def activation_width(self, config: ModelConfig) -> int:
-        """Return the width of all heads."""
-        return self.inner_size
-
-    def state_values(self, config: ModelConfig, seq_len: int) -> int:
-        """Count the values of a sequence's state, which does not grow."""
-        return self.num_state_values
 
     def build(self, config: ModelConfig, layer: int, layout: "Layout") -> "nn.Module":
         """Make this rank's module."""

@@ -1,11 +1,12 @@
 """Default shapes, memory and FLOPs of a custom layer, measured on the meta device, which holds no values.
 
-A module whose control flow depends on values cannot run there. It runs on the CPU with a short sequence, and
-its costs are assumed to grow in proportion to the tokens.
+A module whose control flow depends on values cannot run there. It runs on the CPU with short sequences, from
+which its costs are extrapolated.
 """
 
 import functools
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -26,7 +27,8 @@ __all__: list[str] = []
 
 _DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
 _MATMULS = ("mm", "bmm", "addmm", "baddbmm")
-_MAX_CPU_TOKENS = 64
+_CPU_LENGTHS = (16, 32, 48, 64)
+_log = logging.getLogger("tokenmill.models")
 
 
 def build_on_meta(kind: Layer, config: TransformerConfig, layer: int = 0, tp: int = 1) -> nn.Module:
@@ -67,25 +69,60 @@ def measure(
     module = set_dtype(build_on_meta(kind, config), dtype)
     try:
         return _run(module, torch.empty(shape, dtype=dtype, device="meta"))
-    except TokenmillError:  # a real fault shows again on the CPU
-        length = min(seq_len, _MAX_CPU_TOKENS)
-        found = _run(build_as_trained(kind, config, dtype), random_inputs(config, 1, length, dtype))
-        return ForwardCosts(
-            **{name: value * batch * seq_len // length for name, value in vars(found).items()}
-        )
+    except TokenmillError as error:  # a real fault shows again on the CPU
+        module = build_as_trained(kind, config, dtype)
+        found = [vars(_run(module, random_inputs(config, 1, each, dtype))) for each in _cpu_lengths(seq_len)]
+        _warn_of_extrapolation(kind.title, error.where)
+        costs = {name: batch * _extrapolate([each[name] for each in found], seq_len) for name in found[0]}
+        return ForwardCosts(**costs)
 
 
 @functools.lru_cache(maxsize=64)
 def count_state(kind: Layer, config: TransformerConfig, seq_len: int) -> int:
     """Count the values in the state of a mixer that keeps one, after ``seq_len`` tokens."""
-    state: dict[str, Tensor] = {}
+
+    def count(module: nn.Module, inputs: Tensor) -> int:
+        state: dict[str, Tensor] = {}
+        module(inputs, state=state)
+        return sum(value.numel() for value in state.values())
+
     try:
-        build_on_meta(kind, config)(torch.empty(1, seq_len, config.hidden_size, device="meta"), state=state)
-    except TokenmillError:
-        state.clear()
-        inputs = random_inputs(config, 1, min(seq_len, _MAX_CPU_TOKENS), torch.float32)
-        build_as_trained(kind, config, torch.float32)(inputs, state=state)
-    return sum(value.numel() for value in state.values())
+        return count(build_on_meta(kind, config), torch.empty(1, seq_len, config.hidden_size, device="meta"))
+    except TokenmillError as error:
+        module = build_as_trained(kind, config, torch.float32)
+        inputs = [random_inputs(config, 1, length, torch.float32) for length in _cpu_lengths(seq_len)]
+        counts = [count(module, each) for each in inputs]
+        _warn_of_extrapolation(kind.title, error.where)
+        return _extrapolate(counts, seq_len)
+
+
+def _cpu_lengths(seq_len: int) -> Sequence[int]:
+    return _CPU_LENGTHS if seq_len > _CPU_LENGTHS[-1] else [seq_len]
+
+
+def _extrapolate(counts: Sequence[int], seq_len: int) -> int:
+    """Continue the counts at ``_cpu_lengths`` as a parabola if they are on one, and else in proportion.
+
+    Three points define the parabola, and the fourth must confirm it: counts that depend on values are noisy,
+    and a square would magnify the noise.
+
+    >>> _extrapolate([16**2, 32**2, 48**2, 64**2], 100), _extrapolate([17, 30, 50, 64], 100)
+    (10000, 100)
+    """
+    if len(counts) == 1:
+        return counts[0]
+    first, second, third, last = counts
+    curvature = first - 2 * second + third
+    if curvature < 0 or curvature != second - 2 * third + last:
+        return last * seq_len // _CPU_LENGTHS[-1]
+    strides = seq_len / _CPU_LENGTHS[0] - 1
+    return round(first + strides * (second - first) + strides * (strides - 1) / 2 * curvature)
+
+
+@functools.cache  # a plan measures a layer many times
+def _warn_of_extrapolation(title: str, where: str) -> None:
+    text = "%s cannot run on the meta device (%s), so its memory and FLOPs are extrapolated from %d tokens"
+    _log.warning(text, title, where, _CPU_LENGTHS[-1])
 
 
 def random_inputs(config: TransformerConfig, batch: int, seq_len: int, dtype: torch.dtype) -> Tensor:

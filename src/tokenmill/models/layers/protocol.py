@@ -159,6 +159,10 @@ class Mixer(Layer):
     """Its name in a block, and so in checkpoints."""
     pre_norm_name: ClassVar[str] = "attention_norm"
     """The name of the norm before it."""
+    lora_layers: ClassVar[tuple[str, ...]] = ()
+    """The layers of its model that get LoRA adapters by default; empty: all."""
+    refused_by_peft: ClassVar[Mapping[str, str]] = {}
+    """Its layers on which PEFT refuses an adapter -> their published names."""
 
     def mix(self, module: "nn.Module", x_bsh: "Tensor", call: PassContext, layer: int) -> "Tensor":
         """Run the module in a forward pass, with the documents or the cached sequences of that pass."""

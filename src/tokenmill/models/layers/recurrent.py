@@ -1,0 +1,60 @@
+"""The base of tokenmill's mixers that consist of short convolutions and a scan. Imports no torch."""
+
+from abc import ABC, abstractmethod
+
+from tokenmill.models.layers.protocol import BuiltInMixer, ModelConfig
+
+__all__: list[str] = []
+
+
+class RecurrentMixer(BuiltInMixer, ABC):
+    """A mixer whose state and whose costs per token do not depend on the length of a sequence."""
+
+    conv_size: int
+
+    @property
+    @abstractmethod
+    def inner_size(self) -> int:
+        """Width of all heads."""
+
+    @property
+    @abstractmethod
+    def num_state_values(self) -> int:
+        """Values that a layer keeps for a sequence."""
+
+    @abstractmethod
+    def num_matrix_parameters(self, hidden_size: int) -> int:
+        """Count a layer's parameters in matrices that multiply each token."""
+
+    @abstractmethod
+    def num_parameters(self, hidden_size: int) -> int:
+        """Count all parameters of a layer."""
+
+    @abstractmethod
+    def scan_flops(self) -> float:
+        """Count the operations of the recurrence per trained token, forward and backward."""
+
+    @property
+    def min_chunk_len(self) -> int:
+        """The convolutions read only the chunk before their own."""
+        return self.conv_size
+
+    def count_parameters(self, config: ModelConfig, layer: int) -> int:
+        """Count the parameters of the whole layer."""
+        return self.num_parameters(config.hidden_size)
+
+    def count_active(self, config: ModelConfig, layer: int) -> int:
+        """Count the weights of the projections."""
+        return self.num_matrix_parameters(config.hidden_size)
+
+    def other_flops(self, config: ModelConfig, layer: int, seq_len: int) -> float:
+        """Count the FLOPs of the recurrence."""
+        return self.scan_flops()
+
+    def activation_width(self, config: ModelConfig) -> int:
+        """Return the width of all heads."""
+        return self.inner_size
+
+    def state_values(self, config: ModelConfig, seq_len: int) -> int:
+        """Count the values of a sequence's state, which does not grow."""
+        return self.num_state_values
