@@ -53,7 +53,7 @@ class Monitor:
         session: this rank.
         num_steps: length of the training.
         records: of the steps so far, which checkpoints hold; new ones are appended.
-        status: gets the line of progress; None: the task does, after every step.
+        status: gets the curves and the line of progress; None: the task gets that line after every step.
     """
 
     def __init__(
@@ -69,6 +69,7 @@ class Monitor:
         kinds = () if task.rank else config.trackers
         self._trackers = open_trackers(kinds, task.progress_url, project=task.job.name)
         self._time_left = TimeLeft()
+        self._status = status
         self._report = status.report if status else task.tell
 
     def add(self, step: int, metrics: Mapping[str, Any]) -> None:
@@ -80,6 +81,8 @@ class Monitor:
         self._records.append(
             {"step": step, **metrics, **{name: finite(each) for name, each in numbers.items()}}
         )
+        if self._status:
+            self._status.add_point(step, {"tokens_per_second": self._status.tokens_per_second, **numbers})
         self._trackers.log(numbers, step=step)
         if "samples" in metrics:
             self._trackers.log_table("samples", metrics["samples"], step=step)

@@ -13,6 +13,7 @@
       done/                commit records: the first attempt to publish one wins
       quarantine/          shards that failed too often
       progress/            checkpoints of a gang, shared by its attempts
+      curves/              the numbers of every step of a training, for live curves
       status/              step, loss and times of each attempt of a training
       verdicts/            causes of a gang's failed attempts; see ``nodes.blame``
       now.json             progress message of a running attempt

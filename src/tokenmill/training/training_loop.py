@@ -230,8 +230,8 @@ class _TrainingLoop:
                 heldout = measure_heldout(config, step, self._learner, self._data)
         is_logged = is_last or bool(heldout) or step == 1 or step % config.log_every_steps == 0
         custom = self._call_back(step, result, is_logged=is_logged) if config.callbacks else {}
-        if is_logged or custom:
-            self._record(step, result, heldout | custom)
+        record = self._record(step, result, heldout | custom) if is_logged or custom else {}
+        self._add_point(step, result, record)
         if is_last or result.stop or result.save or step % config.checkpoint_every_steps == 0:
             self._save(step)
         if is_last or result.stop:
@@ -257,7 +257,7 @@ class _TrainingLoop:
         with self._task.doing("callback", f"the callbacks after step {step}"):
             return self._callbacks.after(done)
 
-    def _record(self, step: int, result: StepResult, measured: Mapping[str, Any]) -> None:
+    def _record(self, step: int, result: StepResult, measured: Mapping[str, Any]) -> dict[str, Any]:
         config = self._config
         model = self._data.model
         speed = self._tokens_since / max(self._seconds_since, 1e-9)
@@ -284,6 +284,18 @@ class _TrainingLoop:
                 self._task.log.info("step %d: held-out loss %.4f", step, measured["heldout_loss"])
             scalars = {key: value for key, value in record.items() if isinstance(value, (int, float))}
             self._tracker.log(scalars, step=step)
+        return record
+
+    def _add_point(self, step: int, result: StepResult, record: Mapping[str, Any]) -> None:
+        """Add a step to the curves, also one that is not logged: a spike may last for a single step."""
+        point = {
+            "consumed_tokens": self._batches.consumed_tokens(step),
+            "first_sample": self._learner.next_sample(step) - self._batches.step(step).batch_size,
+            "loss": result.loss,
+            "gradient_norm": result.gradient_norm,
+            "learning_rate": result.learning_rate,
+        }
+        self._watch.status.add_point(step, {**record, **point})
 
     def _save(self, step: int) -> None:
         self._saved_step = step
@@ -323,6 +335,7 @@ class _TrainingLoop:
         with self._watch.status.timing("rolled_back"):
             state = self._checkpointer.roll_back(self._learner.held())
         if state is not None:
+            self._add_point(step, result, {})
             self._saved_step = self._resume(state)
             skip_samples = next_sample - self._learner.next_sample(state.step)
             self._learner.restore(state.extra["counters"], skip_samples=skip_samples)

@@ -14,7 +14,7 @@ from tokenmill.errors import DivergenceError, StorageError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ledger import JobFolder
 
-__all__ = ["keeping_diverged_steps", "read_logged_steps", "write_diverged_steps"]
+__all__ = ["keeping_diverged_steps", "list_step_files", "read_logged_steps", "write_diverged_steps"]
 
 _DIVERGED = "diverged.jsonl"
 
@@ -40,9 +40,21 @@ def keeping_diverged_steps(task: Task, records: Callable[[], Sequence[Mapping[st
 
 def read_logged_steps(folder: JobFolder) -> list[dict[str, Any]]:
     """Return the records of a job that is complete or has diverged; none if their port is released."""
+    urls = _list_final_files(folder)
+    return [json.loads(line) for url in urls for line in storage.read_bytes(url).splitlines()]
+
+
+def list_step_files(folder: JobFolder) -> list[str]:
+    """Return the files of a job's logged steps, oldest first; until it ends, those of its checkpoints."""
+    if (urls := _list_final_files(folder)) or folder.manifest() is not None:
+        return urls
+    names = storage.list_names(folder.at("progress", "metrics"))
+    return [folder.at("progress", "metrics", name) for name in sorted(names, key=lambda name: name.zfill(20))]
+
+
+def _list_final_files(folder: JobFolder) -> list[str]:
     if (manifest := folder.manifest()) is not None:
         paths = [one["path"] for one in manifest["outputs"] if one["name"] == "metrics/metrics.jsonl"]
     else:  # a job that is tried again still has the file of its earlier attempt
         paths = [f"progress/{_DIVERGED}"] if folder.quarantined() else []
-    urls = [url for path in paths if storage.exists(url := folder.at(path))]
-    return [json.loads(line) for url in urls for line in storage.read_bytes(url).splitlines()]
+    return [url for path in paths if storage.exists(url := folder.at(path))]

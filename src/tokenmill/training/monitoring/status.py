@@ -1,15 +1,17 @@
-"""Rank 0's reports of a training's progress: ``Task.tell`` and the ``TrainingStatus``."""
+"""Rank 0's reports of a training's progress: ``Task.tell``, the ``TrainingStatus`` and the curves."""
 
 import contextlib
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, step_folder
 from tokenmill.errors import TokenmillError
+from tokenmill.executors.gangs.curve_files import CurveWriter, RowKind
 from tokenmill.executors.job import Task
 from tokenmill.executors.training_status import TrainingStatus, read_training_statuses, write_training_status
 from tokenmill.telemetry import STATUS_SECONDS, Throttle
@@ -28,10 +30,17 @@ class StatusWriter:
         first_step: steps that are done when the attempt begins.
         num_steps: length of the training.
         clock: monotonic seconds.
+        records: the logged steps so far.
     """
 
     def __init__(
-        self, task: Task, *, first_step: int, num_steps: int, clock: Callable[[], float] = time.monotonic
+        self,
+        task: Task,
+        *,
+        first_step: int,
+        num_steps: int,
+        clock: Callable[[], float] = time.monotonic,
+        records: Sequence[Mapping[str, Any]] = (),
     ) -> None:
         self._task = task
         self._clock = clock
@@ -49,7 +58,13 @@ class StatusWriter:
         self._recent: deque[tuple[int, float]] = deque(maxlen=_SPEED_STEPS)
         self._throttle = Throttle(STATUS_SECONDS, clock)
         self._failing: set[str] = set()
+        self._curves = CurveWriter(task.job_url, task.attempt, first_step, records)
         self._load_checkpoint(first_step)
+
+    @property
+    def tokens_per_second(self) -> float | None:
+        """The speed of the last steps, if it is known."""
+        return self._status.tokens_per_second
 
     @contextlib.contextmanager
     def timing(self, activity: str) -> Iterator[None]:
@@ -70,6 +85,15 @@ class StatusWriter:
             loss = None if loss is None else finite(loss)
             self._status = replace(self._status, step=step, loss=loss, tokens_per_second=speed)
 
+    def add_point(self, step: int, metrics: Mapping[str, Any]) -> None:
+        """Add a step's numbers to the curves."""
+        self._add_row(RowKind.STEP, step, metrics)
+
+    def _add_row(self, kind: RowKind, step: int, metrics: Mapping[str, Any]) -> None:
+        if self._task.rank == 0:
+            with self._lock:
+                self._curves.add(kind, step, metrics)
+
     def report(self, text: str, *, left_seconds: float | None) -> None:
         """Write a line of progress and the status: at the first call, then every few seconds."""
         if self._task.rank == 0 and self._throttle.is_due():
@@ -85,6 +109,7 @@ class StatusWriter:
     def end_save(self, step: int) -> None:
         """Report that a checkpoint is complete."""
         self._set_checkpoint(step, time.time())
+        self._add_row(RowKind.CHECKPOINT, step, {})
         self.write()
 
     def roll_back(self, step: int, *, spike_seconds: float) -> None:
@@ -94,15 +119,18 @@ class StatusWriter:
         self._seconds["steps"] = kept
         with self._lock:
             self._status = replace(self._status, step=step)
+        self._add_row(RowKind.ROLLBACK, step, {})
         self._load_checkpoint(step)
         self.write()
 
     def write(self) -> None:
-        """Write the status now."""
+        """Write the status and the curves now."""
         if self._task.rank == 0:
             with self._lock, self._advisory("the status"):
                 status = replace(self._status, updated=time.time(), seconds=dict(self._seconds))
                 write_training_status(self._task.job_url, status)
+            with self._lock, self._advisory("the end of the curves"):
+                self._curves.write()
 
     def _load_checkpoint(self, step: int) -> None:
         """Take over a checkpoint that was written earlier; a branched training has none of its own yet."""

@@ -63,7 +63,9 @@ class Watch:
         roles = gather_objects(_role_of(task, layout), layout.everyone)
         self._detector = StragglerDetector(roles, options.straggler_seconds)
         self._trigger = SaveTrigger(task, options.checkpoint_every_seconds)
-        self.status = StatusWriter(task, first_step=first_step, num_steps=num_steps)
+        self.status = StatusWriter(
+            task, first_step=first_step, num_steps=num_steps, records=checkpointer.metrics
+        )
         checkpointer.on_saved = self._end_save
 
     def begin_step(self) -> tuple[bool, float, int]:

@@ -1,0 +1,44 @@
+"""Few points that draw like many: the extremes of each bucket of steps, and a moving average."""
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+__all__ = ["choose_points", "moving_average"]
+
+
+def choose_points(values: NDArray[Any], num_buckets: int) -> NDArray[np.intp]:
+    """Return the sorted indices of the first and the last value, and of each bucket's lowest and highest.
+
+    Unlike a mean or every n-th value, this keeps a spike of one step, at its own step.
+
+    >>> choose_points(np.array([5, 4, 4, 9, 3, 3, 2, 2, 2, 1]), 2).tolist()
+    [0, 3, 4, 5, 9]
+    """
+    count = len(values)
+    if count <= 2 * num_buckets:
+        return np.arange(count)
+    size = -(-count // num_buckets)
+    buckets = np.pad(values, (0, -count % size), mode="edge").reshape(-1, size)
+    starts = np.arange(0, count, size)
+    extremes = [starts + buckets.argmin(axis=1), starts + buckets.argmax(axis=1)]
+    return np.unique(np.concatenate([[0, count - 1], *extremes]))
+
+
+def moving_average(values: NDArray[Any], indices: NDArray[np.intp], window: int) -> NDArray[np.float64]:
+    """Return the mean of about ``window`` values around each index.
+
+    The window is centred, and shrinks on both sides at the start, where a loss falls fastest. At the end
+    it has only earlier values.
+
+    >>> moving_average(np.array([9.0, 0.0, 3.0, 6.0]), np.arange(4), 3).tolist()
+    [9.0, 4.0, 3.0, 4.5]
+    """
+    reach = np.minimum(window // 2, indices)
+    starts = indices - reach
+    ends = np.minimum(indices + reach + 1, len(values))
+    # Differences of one running sum would lose all digits after a gradient norm of 1e20.
+    bounds = np.column_stack([starts, ends]).ravel()
+    sums = np.add.reduceat(np.append(values.astype(np.float64), 0.0), bounds)[::2]
+    return np.asarray(sums / (ends - starts), np.float64)

@@ -1,0 +1,125 @@
+"""Read the curves of a job again and again, each time only what is new.
+
+A training of an earlier release has no curve files. Its curves come from its logged steps: ``metrics.jsonl``,
+or the parts of that file which its checkpoints have.
+"""
+
+import math
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+import orjson
+
+from tokenmill import storage
+from tokenmill.errors import FormatError
+from tokenmill.executors.gangs.curve_files import (
+    CurveRows,
+    list_curve_files,
+    read_curve_file,
+    rows_of_records,
+)
+from tokenmill.executors.gangs.logged_steps import list_step_files
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.operations.curves.history import Curves
+
+__all__ = ["CurveReader"]
+
+_BLOCK_BYTES = 1 << 20
+"""Lines that are parsed at once; their Python objects take ten times as much memory."""
+_NUM_REMOTE_THREADS = 16
+
+
+class CurveReader:
+    """Polls the curves of a job. It is not safe for threads.
+
+    Attributes:
+        problems: by URL, a sentence for each file of which something is left out.
+        is_behind: whether the last poll ran out of time, so that the next will have more.
+    """
+
+    def __init__(self, folder: JobFolder) -> None:
+        self._folder = folder
+        self._start_anew()
+
+    def _start_anew(self) -> None:
+        self._urls: list[str] = []
+        self._parts: list[CurveRows] = []
+        self._blocks: Iterator[CurveRows] = iter(())
+        self._curves = Curves([])
+        self.problems: dict[str, str] = {}
+        self.is_behind = False
+
+    @property
+    def num_bytes(self) -> int:
+        """Memory of the rows that were read."""
+        return sum(part.rows.nbytes for part in self._parts)
+
+    def poll(self, max_seconds: float = math.inf) -> Curves:
+        """Return the curves as they are now; the same object if nothing is new.
+
+        Args:
+            max_seconds: time after which the parsing of logged steps pauses until the next poll.
+
+        Raises:
+            TokenmillError: the storage fails.
+        """
+        curve_files = list_curve_files(self._folder.url)
+        urls = curve_files or list_step_files(self._folder)
+        if urls[: len(self._urls)] != self._urls:
+            self._start_anew()
+        if curve_files:
+            self._read_curve_files(urls)
+        else:
+            self._read_step_files(urls, time.monotonic() + max_seconds)
+        if sum(len(part.rows) for part in self._parts) != self._curves.num_rows:
+            self._curves = Curves(self._parts)
+        return self._curves
+
+    def _read_curve_files(self, urls: list[str]) -> None:
+        if self._parts and self._urls[-1] not in self.problems:  # only the newest file grows
+            self._parts[-1] = read_curve_file(self._urls[-1], self._parts[-1])
+        new_urls = urls[len(self._urls) :]
+        with ThreadPoolExecutor(_NUM_REMOTE_THREADS) as pool:
+            read_all = map if storage.is_local(self._folder.url) else pool.map
+            self._parts += list(read_all(self._read_or_leave_out, new_urls))
+        self._urls = urls
+
+    def _read_or_leave_out(self, url: str) -> CurveRows:
+        try:
+            return read_curve_file(url)
+        except FormatError as error:
+            self.problems[url] = f"The curves may lack steps, since {error.what}: {url}"
+            return rows_of_records([])
+
+    def _read_step_files(self, urls: list[str], deadline: float) -> None:
+        if not self.is_behind:
+            self._blocks = self._parse_files(urls[len(self._urls) :])
+            self._urls = urls
+        self.is_behind = True
+        try:
+            for block in self._blocks:
+                # The file of a rank that was cut off may overlap with those of its successor.
+                last_step = self._parts[-1].rows["step"][-1] if self._parts else -1
+                if len(rows := block.rows[block.rows["step"] > last_step]):
+                    self._parts.append(CurveRows(block.metrics, rows))
+                if time.monotonic() > deadline:
+                    return
+        except BaseException:
+            self._start_anew()  # the generator has ended, and the next poll would miss the rest
+            raise
+        self.is_behind = False
+
+    def _parse_files(self, urls: Sequence[str]) -> Iterator[CurveRows]:
+        for url in urls:
+            with storage.open_input(url) as file:
+                while data := file.read(_BLOCK_BYTES) + file.readline():
+                    records = (self._parse_line(line, url) for line in data.split(b"\n") if line.strip())
+                    yield rows_of_records([record for record in records if isinstance(record, dict)])
+
+    def _parse_line(self, line: bytes, url: str) -> object:
+        try:
+            return orjson.loads(line)
+        except orjson.JSONDecodeError:
+            self.problems[url] = f"The curves lack steps, since some lines are not JSON: {url}"
+            return None
