@@ -1,0 +1,74 @@
+"""``tokenmill ui``."""
+
+import logging
+import os
+import secrets
+import socket
+import sys
+from typing import Annotated
+
+import typer
+
+from tokenmill import storage
+from tokenmill.cli.command import Output, command
+from tokenmill.errors import InputError
+from tokenmill.object_store.sharing import user_name
+from tokenmill.values import missing_package
+
+__all__: list[str] = []
+
+
+@command
+def ui(
+    folders: Annotated[
+        list[str], typer.Argument(metavar="FOLDER...", help="Runs, or folders of runs; on disk or S3.")
+    ],
+    port: Annotated[
+        int | None,
+        typer.Option("--port", min=0, max=65535, help="Port on the loopback; by default 8750 if it is free."),
+    ] = None,
+    allow_module: Annotated[
+        list[str] | None,
+        typer.Option("--allow-module", help="A module of custom layers, for the loss of samples. Repeatable."),
+    ] = None,
+    *,
+    output: Output,
+) -> None:
+    """Show runs in a browser: live curves, jobs, logs, scores and comparisons. It changes nothing."""
+    urls = [_check_folder(folder) for folder in folders]
+    try:
+        from tokenmill.ui.server import serve_runs  # so that --help works without the extra
+    except ModuleNotFoundError as error:
+        raise missing_package(error.name or "", "tokenmill ui") from error
+    if output.debug:
+        logging.basicConfig()
+        logging.getLogger("tokenmill.ui").setLevel(logging.DEBUG)
+    token = secrets.token_hex(24)
+
+    def announce(chosen: int) -> None:
+        url = f"http://127.0.0.1:{chosen}/?token={token}"
+        tunnel = f"ssh -N -L {chosen}:127.0.0.1:{chosen} {user_name(os.getuid())}@{socket.gethostname()}"
+        lines = [
+            "Open this address; anyone on this host who has its token can see the runs:",
+            f"  {url}",
+            "If your browser is on another computer, first type there:",
+            f"  {tunnel}",
+            "Ctrl-C ends the server, and no run.",
+        ]
+        output.show({"url": url, "ssh": tunnel}, lambda: print(*lines, sep="\n"), quiet=url)
+        sys.stdout.flush()
+
+    serve_runs(urls, token=token, port=port, on_ready=announce, allowed_modules=allow_module or ())
+
+
+def _check_folder(folder: str) -> str:
+    """Return the absolute form of a folder that exists."""
+    url = storage.absolute(folder)
+    if not (os.path.isdir(url) if storage.is_local(url) else storage.list_names(url)):
+        raise InputError(
+            "there is no such folder",
+            where=url,
+            expected="a run's folder, or a folder of runs",
+            fix="check the path, as in: tokenmill ui runs",
+        )
+    return os.path.realpath(url) if storage.is_local(url) else url

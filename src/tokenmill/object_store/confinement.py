@@ -1,0 +1,79 @@
+"""Keep a process that shows other users' files within the folders that it was given.
+
+A run's records name further files, and a folder can hold links. So a record or a link that a colleague has
+made could lead a reader to the reader's own private files.
+"""
+
+import contextlib
+import os
+from collections.abc import Iterator, Sequence
+from typing import IO, Any
+
+from tokenmill.errors import InputError
+
+__all__ = ["OutsideError", "check_opened", "check_url", "confined_to", "is_confined", "is_inside"]
+
+_roots: list[str] = []
+"""Real paths and URLs, each with a closing slash. They hold for all threads of the process."""
+
+
+class OutsideError(InputError):
+    """A file is outside the folders to which this process is confined."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__(
+            "a file is outside the folders that are served",
+            where=url,
+            expected=f"a file below {', '.join(_roots)}",
+            fix="name its folder too: tokenmill ui FOLDER OTHER-FOLDER",
+        )
+
+
+@contextlib.contextmanager
+def confined_to(folders: Sequence[str]) -> Iterator[None]:
+    """Let ``storage`` read only below these folders, and leave them unchanged while it reads."""
+    _roots[:] = [_resolve(folder).rstrip("/") + "/" for folder in folders]
+    try:
+        yield
+    finally:
+        _roots.clear()
+
+
+def is_confined() -> bool:
+    """Return whether the process is within ``confined_to``."""
+    return bool(_roots)
+
+
+def is_inside(url: str) -> bool:
+    """Return whether a path or URL may be read, wherever its links lead."""
+    if not _roots:
+        return True
+    resolved = _resolve(url) + "/"
+    return resolved.startswith(tuple(_roots)) and "/../" not in resolved
+
+
+def check_url(url: str) -> None:
+    """Raise ``OutsideError`` unless a path or URL may be read."""
+    if not is_inside(url):
+        raise OutsideError(url)
+
+
+def check_opened(file: IO[Any]) -> None:
+    """Close a local file and raise ``OutsideError`` unless it may be read.
+
+    The kernel says which file it has opened, so a link that is swapped meanwhile makes no difference.
+    """
+    if not _roots:
+        return
+    try:
+        path = os.readlink(f"/proc/self/fd/{file.fileno()}")
+    except FileNotFoundError:  # a system without /proc
+        path = os.path.realpath(file.name)
+    if not path.startswith(tuple(_roots)):
+        file.close()
+        raise OutsideError(str(file.name))
+
+
+def _resolve(url: str) -> str:
+    path = url.removeprefix("file://")
+    return path if "://" in path else os.path.realpath(path)

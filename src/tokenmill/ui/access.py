@@ -1,0 +1,68 @@
+"""Admission of requests. Every user of a login node can reach its loopback, and so can any page in a browser.
+
+The token of the printed address becomes a cookie, so that the addresses of views can be shared without it.
+"""
+
+import re
+import secrets
+from collections.abc import Awaitable, Callable
+
+from fastapi import Request
+from fastapi.responses import HTMLResponse, PlainTextResponse, Response
+
+from tokenmill.html.page import whole_page
+
+__all__: list[str] = []
+
+_LOOPBACK = re.compile(r"(localhost|127\.0\.0\.1|\[::1\])(?::([0-9]{1,5}))?", re.IGNORECASE)
+"""Any port will do, since an SSH tunnel may use another one on the user's side."""
+_HEADERS = {
+    # Plotly and the report's bars set styles inline, and Plotly saves a chart as a picture through a blob.
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; "
+    "connect-src 'self'; img-src data: blob:; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+}
+_TOKEN_PAGE = whole_page(
+    "tokenmill",
+    [
+        "<section><h1>This page needs a token</h1><p>Open the address that <code>tokenmill ui</code> has "
+        "printed, or paste the token from its end. Each start of the command has a new token.</p>"
+        '<form><input name="token" type="password" aria-label="token" autofocus> <button>Open</button></form>'
+        "</section>"
+    ],
+)
+
+
+class Admission:
+    """Middleware that passes on only requests with the token, for a name of the loopback."""
+
+    def __init__(self, token: str) -> None:
+        self._token = token
+
+    async def __call__(self, request: Request, answer: Callable[[Request], Awaitable[Response]]) -> Response:
+        """Answer or refuse a request."""
+        response = await self._admit(request, answer)
+        response.headers.update(_HEADERS)
+        response.headers.setdefault("Cache-Control", "no-store")
+        return response
+
+    async def _admit(self, request: Request, answer: Callable[[Request], Awaitable[Response]]) -> Response:
+        # A foreign page can point its own name at 127.0.0.1 (DNS rebinding), but cannot change this header.
+        if not (host := _LOOPBACK.fullmatch(request.headers.get("host", ""))):
+            return PlainTextResponse("This server answers only as localhost; use the ssh -L line.", 403)
+        is_foreign = request.headers.get("sec-fetch-site") in ("cross-site", "same-site")
+        if is_foreign and request.scope["path"] != "/":
+            return PlainTextResponse("Other pages may not use this server.", 403)
+        cookie = f"tokenmill-ui-{host[2] or 80}"  # a browser keeps one set of cookies for all ports
+        is_in_address = self._is_token(request.query_params.get("token", ""))
+        if not (is_in_address or self._is_token(request.cookies.get(cookie, ""))):
+            return HTMLResponse(_TOKEN_PAGE, 401)
+        response = await answer(request)
+        if is_in_address:
+            response.set_cookie(cookie, self._token, httponly=True, samesite="lax")
+        return response
+
+    def _is_token(self, text: str) -> bool:
+        return secrets.compare_digest(text.strip().encode(errors="replace"), self._token.encode())

@@ -1,0 +1,64 @@
+"""Results that are kept, so that an open page does not read or compute the same again."""
+
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from typing import Any, Generic, TypeVar
+
+from tokenmill import storage
+
+__all__: list[str] = []
+
+Value = TypeVar("Value")
+_LOCAL_SECONDS = 2.0
+_STORE_SECONDS = 10.0
+"""On an object store every poll costs money."""
+_PAUSE_FACTOR = 9
+"""A login node is shared, so polling takes at most a tenth of the time."""
+_MAX_PAUSE_SECONDS = 60.0
+
+
+def poll_seconds(*urls: str) -> float:
+    """Return the shortest time between two polls of these folders."""
+    return _LOCAL_SECONDS if all(map(storage.is_local, urls)) else _STORE_SECONDS
+
+
+class Polled(Generic[Value]):
+    """The result of a function, which all open pages share for at least ``seconds``."""
+
+    def __init__(self, read: Callable[[], Value], seconds: float) -> None:
+        self._read = read
+        self._seconds = seconds
+        self._lock = threading.Lock()
+        self._due = float("-inf")
+        self._value: Value
+
+    def get(self) -> Value:
+        """Return the last result, or a new one if that is due."""
+        with self._lock:
+            if (began := time.monotonic()) >= self._due:
+                self._value = self._read()
+                now = time.monotonic()
+                self._due = now + max(self._seconds, min(_PAUSE_FACTOR * (now - began), _MAX_PAUSE_SECONDS))
+            return self._value
+
+
+class RecentResults:
+    """The ``max_count`` results that were used last."""
+
+    def __init__(self, max_count: int) -> None:
+        self._max_count = max_count
+        self._lock = threading.Lock()
+        self._results: OrderedDict[Hashable, tuple[object, Any]] = OrderedDict()
+
+    def get(self, key: Hashable, version: object, compute: Callable[[], Value]) -> Value:
+        """Return the result under a key; it is computed again if ``version`` has changed."""
+        known = self._results.get(key)
+        value: Value = known[1] if known and known[0] == version else compute()
+        with self._lock:
+            self._results[key] = (version, value)
+            self._results.move_to_end(key)
+            if len(self._results) > self._max_count:
+                self._results.popitem(last=False)
+        return value

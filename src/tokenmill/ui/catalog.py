@@ -1,0 +1,69 @@
+"""The runs below the served folders. A request names a run of this list, and never a path."""
+
+from collections.abc import Sequence
+
+from tokenmill import storage
+from tokenmill.errors import InputError
+from tokenmill.object_store.confinement import is_inside
+from tokenmill.operations.runs.listing import RunSummary, RunWatch, find_runs, poll_all
+from tokenmill.ui.caching import Polled, RecentResults, poll_seconds
+from tokenmill.ui.open_run import OpenRun
+from tokenmill.ui.query import Query
+from tokenmill.values import check_range
+
+__all__: list[str] = []
+
+MAX_COMPARED_RUNS = 32
+
+
+class RunCatalog:
+    """The runs of some folders by name; new ones appear while it is used."""
+
+    def __init__(self, folders: Sequence[str]) -> None:
+        self.folders = list(dict.fromkeys(map(storage.absolute, folders)))
+        self._urls = Polled(self._find, 2 * poll_seconds(*self.folders))
+        self._summaries = Polled(self._summarize, poll_seconds(*self.folders))
+        self._watches: dict[str, RunWatch] = {}
+        self._open = RecentResults(MAX_COMPARED_RUNS)
+
+    def summaries(self) -> dict[str, RunSummary]:
+        """Return the state of every run, by its name."""
+        return self._summaries.get()
+
+    def runs(self, query: Query) -> list[OpenRun]:
+        """Return the runs that a query names, at least one.
+
+        Raises:
+            InputError: there is no such run.
+            ConfigError: they are too many.
+        """
+        names = query.values("run") or [""]
+        check_range({"the number of compared runs": len(names)}, at_most=MAX_COMPARED_RUNS)
+        return [self._open_run(name) for name in names]
+
+    def _open_run(self, name: str) -> OpenRun:
+        if (url := self._urls.get().get(name)) is None:
+            raise InputError(
+                "there is no run of this name",
+                where=", ".join(self.folders),
+                got=name or "no name",
+                fix="choose one from the list of all runs",
+            )
+        return self._open.get(name, url, lambda: OpenRun(name, url))
+
+    def _find(self) -> dict[str, str]:
+        return {self._name_of(url): url for url in find_runs(self.folders) if is_inside(url)}
+
+    def _name_of(self, url: str) -> str:
+        """Return a run's path within its folder; after the folder's name, if there are several."""
+        folder = next((each for each in self.folders if f"{url}/".startswith(f"{each}/")), "")
+        names = [each.rpartition("/")[2] for each in self.folders]
+        if len(names) == 1 and url != folder:
+            return url.removeprefix(f"{folder}/")
+        parent, _, name = folder.rpartition("/")
+        return url.removeprefix(f"{parent}/") if names.count(name) == 1 else url
+
+    def _summarize(self) -> dict[str, RunSummary]:
+        urls = self._urls.get()
+        self._watches = {name: self._watches.get(name) or RunWatch(url) for name, url in urls.items()}
+        return dict(zip(self._watches, poll_all(list(self._watches.values())), strict=True))

@@ -1,0 +1,77 @@
+"""The data of a view's charts, from curves that are kept in memory up to a limit."""
+
+import threading
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Any
+
+from tokenmill.operations.curves.figures import choose_charts
+from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.ui.query import Query
+from tokenmill.ui.series import SeriesOptions, build_series, read_options
+from tokenmill.ui.trainings import ShownTraining
+
+__all__: list[str] = []
+
+_MAX_BYTES = 100_000_000
+"""Memory for the rows of other trainings than the one being read; a million steps take about as much."""
+_PARSE_SECONDS = 0.3
+"""Time for the JSON lines of earlier releases in one request, after which the page shows what there is."""
+
+
+class ChartSource:
+    """Reads the curves of all pages. It is safe for threads."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._readers: OrderedDict[tuple[str, float], CurveReader] = OrderedDict()
+
+    def charts(self, trainings: Sequence[ShownTraining], query: Query) -> dict[str, Any]:
+        """Return the titles of the charts, the points of each training that is not hidden, and remarks."""
+        options = read_options(query, len(trainings))
+        shown = []
+        notes = []
+        for colour, training in enumerate(trainings):
+            if training.label not in query.values("hide"):
+                series = self._series(training, options)
+                names = {"label": training.label, "run": training.run.name, "job": training.job}
+                shown.append({**series, **names, "colour": colour})
+                notes += _remarks(training.label, series, options)
+                if series["is_behind"]:  # one at a time, or they would push each other out of the memory
+                    break
+        charts = choose_charts(sorted({metric for series in shown for metric in series["lines"]}))
+        is_behind = any(series["is_behind"] for series in shown)
+        return {"charts": charts, "trainings": shown, "notes": notes, "is_behind": is_behind}
+
+    def _series(self, training: ShownTraining, options: SeriesOptions) -> dict[str, Any]:
+        now = training.run.now
+        key = ("series", training.job, options)
+        known: dict[str, Any] = training.run.remember(key, now.stage(training.job), dict)
+        is_complete = now.jobs[training.job].status.state == "complete"
+        with self._lock:
+            if not known or known["is_behind"] or not is_complete:
+                reader = self._reader(training)
+                curves = reader.poll(_PARSE_SECONDS)
+                if known.get("num_rows") != curves.num_rows:
+                    known.update(build_series(curves, options), num_rows=curves.num_rows)
+                known.update(is_behind=reader.is_behind, problems=list(reader.problems.values()))
+            return dict(known)
+
+    def _reader(self, training: ShownTraining) -> CurveReader:
+        now = training.run.now
+        folder = now.folder(training.job)
+        key = (folder.url, now.record["created"])
+        reader = self._readers.pop(key, None) or CurveReader(folder)
+        while sum(other.num_bytes for other in self._readers.values()) > _MAX_BYTES:
+            self._readers.popitem(last=False)
+        self._readers[key] = reader
+        return reader
+
+
+def _remarks(label: str, series: dict[str, Any], options: SeriesOptions) -> list[str]:
+    remarks = list(series["problems"])
+    if series["is_behind"]:
+        remarks.append(f"{label} is still being read; these are its first {series['num_rows']:,} logged steps.")
+    if count := series["num_unplaced"]:
+        remarks.append(f"{label} has not recorded the {options.axis} of {count:,} steps; choose the axis step.")
+    return remarks

@@ -1,0 +1,103 @@
+"""The points of one training for the charts: downsampled within the range that is shown."""
+
+import math
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from tokenmill.operations.curves.downsampling import choose_points, moving_average
+from tokenmill.operations.curves.figures import choose_charts
+from tokenmill.operations.curves.history import Curves
+from tokenmill.ui.query import Query
+from tokenmill.values import check_range
+
+__all__: list[str] = []
+
+AXIS_COLUMNS = {"step": "step", "tokens": "consumed_tokens", "time": "time"}
+MAX_SMOOTHING = 10
+"""The widest moving average, in percent of the points that are shown."""
+_MAX_BUCKETS = 500
+"""About the pixels of a chart."""
+_MIN_BUCKETS = 100
+_ALL_BUCKETS = 4000
+"""Of all lines of a chart together, so that a large sweep is still drawn quickly."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SeriesOptions:
+    """The options of a view that decide the points."""
+
+    axis: str
+    start: float
+    end: float
+    """The range on the x axis; time is in seconds since the training's first step."""
+    smoothing: float
+    is_log_x: bool
+    has_all_metrics: bool
+    num_buckets: int
+
+
+def read_options(query: Query, num_trainings: int) -> SeriesOptions:
+    """Return the options in an address."""
+    smoothing = query.number("smooth", 0.0)
+    check_range({"smooth": smoothing}, at_least=0, at_most=MAX_SMOOTHING)
+    return SeriesOptions(
+        axis=query.choice("x", AXIS_COLUMNS),
+        start=query.number("from", -math.inf),
+        end=query.number("to", math.inf),
+        smoothing=smoothing,
+        is_log_x=bool(query.count("logx")),
+        has_all_metrics=bool(query.count("all")),
+        num_buckets=max(_MIN_BUCKETS, min(_MAX_BUCKETS, _ALL_BUCKETS // max(1, num_trainings))),
+    )
+
+
+def build_series(curves: Curves, options: SeriesOptions) -> dict[str, Any]:
+    """Return ``lines`` by metric, ``marks``, and how many steps have no place on the x axis."""
+    steps = curves.column("step")
+    x = curves.column(AXIS_COLUMNS[options.axis])
+    is_placed = np.isfinite(x)
+    series = {"lines": {}, "marks": [], "num_unplaced": int((~is_placed).sum())}
+    if not is_placed.any():
+        return series
+    origin = x[is_placed.argmax()] if options.axis == "time" else 0.0
+    x -= origin
+    spikes = {
+        "x": curves.spikes(AXIS_COLUMNS[options.axis]) - origin,
+        "step": curves.spikes("step"),
+        "first_sample": curves.spikes("first_sample"),
+    }
+    lines = {}
+    for chart in choose_charts(curves.metrics):
+        if chart.is_main or options.has_all_metrics:
+            line = _build_line(x, curves.column(chart.metric), steps, options)
+            if chart.metric in ("loss", "gradient_norm"):
+                line["spikes"] = spikes | {"y": curves.spikes(chart.metric)}
+            lines[chart.metric] = line
+    marks = curves.marks()
+    places = np.interp([mark.step for mark in marks], steps[is_placed], x[is_placed])
+    placed = [
+        {"kind": mark.kind, "step": mark.step, "x": mark.time - origin if options.axis == "time" else place}
+        for mark, place in zip(marks, places, strict=True)
+    ]
+    return series | {"lines": lines, "marks": placed}
+
+
+def _build_line(x: NDArray[Any], y: NDArray[Any], steps: NDArray[Any], options: SeriesOptions) -> dict[str, Any]:
+    is_measured = np.isfinite(y) & np.isfinite(x)
+    if not is_measured.all():
+        x, y, steps = (values[is_measured] for values in (x, y, steps))
+    # One point beyond each end lets the line reach the chart's edges.
+    first = max(0, int(np.searchsorted(x, options.start)) - 1)
+    shown = y[first : np.searchsorted(x, options.end, side="right") + 1]
+    chosen = choose_points(shown, options.num_buckets)
+    count = len(shown)
+    while options.is_log_x and (count := count // 10):  # each decade is as wide as the last
+        chosen = np.union1d(chosen, choose_points(shown[:count], options.num_buckets // 4))
+    chosen += first
+    line = {"x": x[chosen], "y": y[chosen], "step": steps[chosen]}
+    if (window := round(len(shown) * options.smoothing / 100)) > 1:
+        line["smooth"] = moving_average(y, chosen, window).astype(np.float32)
+    return line

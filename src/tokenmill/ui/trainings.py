@@ -1,0 +1,73 @@
+"""The trainings that a view shows: of one run, of the members of a sweep, or of several runs."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from tokenmill.executors.gangs.curve_files import list_curve_files
+from tokenmill.executors.gangs.logged_steps import list_step_files
+from tokenmill.ui.open_run import OpenRun
+from tokenmill.ui.query import Query
+
+__all__: list[str] = []
+
+ALL_JOBS = "all jobs"
+"""The choice of every training; no job has a space in its name."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShownTraining:
+    """A job that has curves."""
+
+    run: OpenRun
+    job: str
+    label: str
+    """Its name among the others of the view."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingChoice:
+    """The trainings that come from one job of the recipes."""
+
+    origins: Sequence[str]
+    """The names of the jobs that could be chosen."""
+    origin: str
+    trainings: Sequence[ShownTraining]
+
+
+def choose_trainings(runs: Sequence[OpenRun], query: Query) -> TrainingChoice:
+    """Return the trainings of the query's ``job``; by default of one that all runs have, a running one first."""
+    found = [(run, job) for run in runs for job in run.now.jobs if has_curves(run, job)]
+    if not found:
+        return TrainingChoice(origins=(), origin="", trainings=())
+    origins = list(dict.fromkeys(run.now.origin(job) for run, job in found))
+    pairs = {(run, run.now.origin(job)) for run, job in found}
+    shared = [origin for origin in origins if all((run, origin) in pairs for run, _ in pairs)]
+    running = {run.now.origin(job) for run, job in found if run.now.jobs[job].status.state == "running"}
+    preferred = sorted(shared, key=lambda origin: origin not in running)
+    origin = query.choice("job", dict.fromkeys([*preferred, ALL_JOBS, *origins]))
+    chosen = [(run, job) for run, job in found if origin in (ALL_JOBS, run.now.origin(job))]
+    needs_job = len(runs) == 1 or len({job for _, job in chosen}) > 1
+    trainings = [
+        ShownTraining(run=run, job=job, label=label_of(run.name if runs[1:] else "", job if needs_job else ""))
+        for run, job in chosen
+    ]
+    return TrainingChoice(origins=[*origins, ALL_JOBS] if origins[1:] else (), origin=origin, trainings=trainings)
+
+
+def label_of(*names: str) -> str:
+    """Join the names of a run, a job and a model, as far as they are needed."""
+    return " · ".join(filter(None, names))
+
+
+def has_curves(run: OpenRun, job: str) -> bool:
+    """Return whether a job is a training that has begun."""
+    now = run.now
+    if now.jobs[job].training is not None:
+        return True
+
+    def has_files() -> bool:
+        folder = now.folder(job)
+        return folder.job.layout == "gang" and bool(list_curve_files(folder.url) or list_step_files(folder))
+
+    # Early releases wrote no status, but their trainings have logged steps.
+    return run.remember(("has curves", job), (now.stage(job), now.jobs[job].status.message), has_files)

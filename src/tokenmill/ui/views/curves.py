@@ -1,0 +1,81 @@
+"""The frame of the charts; for several trainings also the options in which they differ, and their scores."""
+
+from collections.abc import Sequence
+from dataclasses import asdict
+
+from tokenmill.operations.training_labels import goodput_label, progress_label
+from tokenmill.ui.markup import Html, choices, join, note, section, tag
+from tokenmill.ui.open_run import OpenRun
+from tokenmill.ui.query import Query
+from tokenmill.ui.series import AXIS_COLUMNS, MAX_SMOOTHING
+from tokenmill.ui.trainings import ShownTraining, TrainingChoice, choose_trainings
+from tokenmill.ui.views.differences import render_differences
+from tokenmill.ui.views.scores import render_score_table
+
+__all__: list[str] = []
+
+_NUM_COLOURS = 8
+_SWITCHES = {"logx": "log x", "logy": "log y", "all": "all metrics"}
+_HELP = "Drag to zoom, double-click to zoom out, and click a point to see the samples of its step."
+
+
+def render(runs: Sequence[OpenRun], query: Query) -> list[Html]:
+    """Return the controls and the places that the page's script fills."""
+    choice = choose_trainings(runs, query)
+    parts = [section("Curves", note("No training has begun its steps."))]
+    if choice.trainings:
+        parts = [
+            _legend(choice, query),
+            _controls(),
+            tag("section", tag("div", id="chart-notes"), tag("div", id="charts"), note(_HELP)),
+            tag("div", id="samples"),
+        ]
+    if len(runs) > 1 or len(choice.trainings) > 1:
+        parts += [render_differences(runs, choice.trainings), render_score_table(runs)]
+    return parts
+
+
+def _controls() -> Html:
+    axes = tag("select", *(tag("option", axis) for axis in AXIS_COLUMNS), name="x")
+    slider = tag("input", type="range", name="smooth", min=0, max=MAX_SMOOTHING, step=0.25, value=0)
+    switches = (
+        tag("label", tag("input", type="checkbox", name=name, value=1), label)
+        for name, label in _SWITCHES.items()
+    )
+    step = tag("input", type="number", name="step", min=1)
+    return tag(
+        "div.controls",
+        tag("label", "x axis", axes),
+        tag("label", "smoothing", slider),
+        *switches,
+        tag("label", "samples of step", step),
+        tag("button", "Zoom out", id="zoom-out", hidden=True),
+    )
+
+
+def _legend(choice: TrainingChoice, query: Query) -> Html:
+    kept = query.only("run", "view", "x", "smooth", *_SWITCHES)
+    jobs = choices({origin: kept.address(job=origin) for origin in choice.origins}, choice.origin)
+    if len(choice.trainings) == 1:
+        return join(jobs, _progress(choice.trainings[0]))
+    hidden = set(query.values("hide"))
+    keys = (
+        tag(
+            "a.off" if each.label in hidden else "a",
+            tag(f"i.key.c{index % _NUM_COLOURS}.dash{index // _NUM_COLOURS % 3}"),
+            each.label,
+            href=query.address(hide=sorted(hidden ^ {each.label})),
+            title="Hide or show its curves",
+        )
+        for index, each in enumerate(choice.trainings)
+    )
+    return join(jobs, tag("div.legend", *keys))
+
+
+def _progress(training: ShownTraining) -> Html:
+    view = training.run.now.jobs[training.job]
+    failure = tag("pre.problem", view.status.message) if view.status.state == "failed" else ""
+    if view.training is None:
+        return join(failure)
+    values = asdict(view.training)
+    return join(note(f"{training.job}: {progress_label(values)}; {goodput_label(values)}"), failure)

@@ -1,0 +1,72 @@
+"""The options in which runs or the members of a sweep differ, under the keys that ``--set`` takes."""
+
+import json
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
+
+from tokenmill.ui.markup import Html, note, section, table, tag
+from tokenmill.ui.open_run import OpenRun
+from tokenmill.ui.trainings import ShownTraining
+
+__all__: list[str] = []
+
+_MAX_CHARACTERS = 200
+_JOB_KEYS = ("entry", "config", "resources", "sharding")
+
+
+def render_differences(runs: Sequence[OpenRun], trainings: Sequence[ShownTraining]) -> Html:
+    """Return a table with a column for each training, and for each run that has none.
+
+    A training's options include those of the jobs before it, since an ablation often changes only the data.
+    """
+    columns = {each.label: _read_options(each.run, each.run.now.lineage(each.job)) for each in trainings}
+    for run in runs:
+        if all(each.run is not run for each in trainings):
+            columns[run.name] = _read_options(run, run.now.jobs)
+    rows = []
+    for group in dict.fromkeys(group for column in columns.values() for group in column):
+        options = [column.get(group) for column in columns.values()]
+        present = [each for each in options if each is not None]
+        if len(present) < len(options):
+            rows.append([group, *("no such job" if each is None else "present" for each in options)])
+        rows += [
+            [f"{group}.{key}", *("" if each is None else each.get(key, "not set") for each in options)]
+            for key in sorted({key for each in present for key in each})
+            if len({each.get(key) for each in present}) > 1
+        ]
+    cells = ([tag("code", key), *map(_cell, values)] for key, *values in rows)
+    listed = table(["option", *columns], cells, "options") if rows else note("All options are the same.")
+    return section("Options that differ", listed)
+
+
+def _read_options(run: OpenRun, jobs: Collection[str]) -> dict[str, dict[str, str]]:
+    """Return the values of ``inputs`` and of each ``jobs.NAME`` as text, by their dotted keys."""
+    now = run.now
+    recipe = now.record["recipe"]
+    groups = {"inputs": {name: ", ".join(urls) for name, urls in recipe["inputs"].items()}}
+    for job in recipe["jobs"]:
+        if job["name"] in jobs:
+            values = {key: job[key] for key in _JOB_KEYS if key in job}
+            sources = {name: source.partition(".") for name, source in job["inputs"].items()}
+            values["inputs"] = {
+                name: now.origin(parent) + dot + port for name, (parent, dot, port) in sources.items()
+            }
+            groups[f"jobs.{now.origin(job['name'])}"] = dict(_flatten(values))
+    redacted: dict[str, dict[str, str]] = run.redactor.value(groups)
+    return redacted
+
+
+def _flatten(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    for key, value in values.items():
+        if isinstance(value, Mapping):
+            yield from _flatten(value, f"{prefix}{key}.")
+        elif isinstance(value, list) and any(isinstance(item, Mapping) for item in value):
+            yield from _flatten({str(index): item for index, item in enumerate(value)}, f"{prefix}{key}.")
+        else:
+            yield prefix + key, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def _cell(text: str) -> object:
+    if len(text) <= _MAX_CHARACTERS:
+        return text
+    return tag("details", tag("summary", f"{text[:_MAX_CHARACTERS]} …"), text)

@@ -1,0 +1,74 @@
+"""The choice of a view, and the heading and tabs around it."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from tokenmill.html import units
+from tokenmill.ui.catalog import RunCatalog
+from tokenmill.ui.markup import Html, choices, join, link, pill, tag
+from tokenmill.ui.open_run import OpenRun
+from tokenmill.ui.query import Query
+from tokenmill.ui.trainings import has_curves
+from tokenmill.ui.views import curves, items, jobs, log, nodes, report, run_list, scores
+
+__all__: list[str] = []
+
+_OF_ONE_RUN: dict[str, Callable[[OpenRun, Query], list[Html]]] = {
+    "results": report.render_results,
+    "items": items.render,
+    "data": report.render_data,
+    "jobs": jobs.render,
+    "nodes": nodes.render,
+    "logs": log.render,
+    "scheduler": report.render_scheduler,
+}
+_OF_ANY_RUNS = {"curves": curves.render, "scores": scores.render}
+_TABS = ("curves", "results", "scores", "data", "jobs", "nodes", "logs", "scheduler")
+
+
+def render_view(catalog: RunCatalog, query: Query) -> dict[str, Any]:
+    """Return the ``title`` and the ``parts`` of the view that a query names."""
+    if not query.values("run"):
+        return {"title": "Runs", "parts": run_list.render(catalog, query)}
+    runs = catalog.runs(query)
+    run = runs[0]
+    if len(runs) > 1:
+        view = query.choice("view", _OF_ANY_RUNS)
+        title = f"{len(runs)} runs"
+        heading = _comparison_heading(title, runs)
+    else:
+        first = "curves" if any(has_curves(run, job) for job in run.now.jobs) else "jobs"
+        view = query.choice("view", dict.fromkeys([first, *_OF_ANY_RUNS, *_OF_ONE_RUN]))
+        title = run.name
+        heading = _run_heading(run)
+    names = _OF_ANY_RUNS if len(runs) > 1 else _TABS
+    addresses = {name.title(): query.only("run").address(view=name) for name in names}
+    tabs = choices(addresses, "Scores" if view == "items" else view.title(), "tabs")
+    body = _OF_ANY_RUNS[view](runs, query) if view in _OF_ANY_RUNS else _OF_ONE_RUN[view](run, query)
+    parts: list[str] = [heading, tabs, *body]
+    for each in runs:
+        parts = [each.redactor.text(part) for part in parts]
+    return {"title": f"{title}: {view}", "parts": parts}
+
+
+def _run_heading(run: OpenRun) -> Html:
+    summary = run.now.summary
+    left = run_list.time_left(summary)
+    facts = [
+        f"recipe {summary.recipe}",
+        f"{summary.jobs_complete} of {summary.num_jobs} jobs complete",
+        f"{left} left" if left else "",
+        run_list.cost(summary),
+        f"started {units.moment(summary.created)}",
+        summary.problem,
+    ]
+    line = tag("p.facts-line", *(tag("span", fact) for fact in facts if fact))
+    return join(tag("h1", run.name, " ", pill(summary.state), title=run.url), line)
+
+
+def _comparison_heading(title: str, runs: Sequence[OpenRun]) -> Html:
+    named = (
+        tag("span", link(run.name, Query().address(run=run.name)), " ", pill(run.now.summary.state))
+        for run in runs
+    )
+    return join(tag("h1", title), tag("p.facts-line", *named))

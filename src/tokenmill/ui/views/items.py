@@ -1,0 +1,138 @@
+"""One benchmark of one model: all its metrics, and its items with the model's answers."""
+
+import json
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from tokenmill import storage
+from tokenmill.api.evaluation_results import port_files
+from tokenmill.evaluation.metrics import choice_scores, correct
+from tokenmill.evaluation.results import show
+from tokenmill.executors.quota.marks import released_ports
+from tokenmill.ui.markup import Html, choices, join, link, note, paginate, pill, section, table, tag
+from tokenmill.ui.open_run import OpenRun
+from tokenmill.ui.query import Query
+from tokenmill.ui.views.scores import ScoredModel, find_scored_models, main_score
+
+__all__: list[str] = []
+
+_PAGE_SIZE = 25
+_MAX_PROMPT = 600
+"""Characters of a prompt's end that are shown at once; few-shot examples come before it."""
+_USUAL_NORMALISATION = "per_character"
+
+
+class _ItemPlace(NamedTuple):
+    """The line of an item in a file of details."""
+
+    url: str
+    start: int
+    num_bytes: int
+    verdict: str
+
+
+def render(run: OpenRun, query: Query) -> list[Html]:
+    """Return the metrics of a task and a page of its items; of a group, its members."""
+    models = find_scored_models(run)
+    job = query.choice("job", dict.fromkeys(model.job for model in models))
+    by_name = {model.name: model for model in models if model.job == job}
+    model = by_name[query.choice("model", by_name)]
+    entries = model.entries
+    task = query.choice("task", entries)
+    metrics = [(name, show(each)) for name, each in entries[task]["metrics"].items() if each["value"] is not None]
+    listed = tag("details", tag("summary", "All metrics"), table(["metric", "value"], metrics))
+    summary = section(f"{task}: {_score_text(entries[task])}", note(f"{model.name}, job {job}"), listed)
+    if members := entries[task].get("members"):
+        rows = ([link(name, model.address(name)), _score_text(entries[name])] for name in members)
+        return [summary, section("Tasks", table(["task", "score"], rows))]
+    version = (query.address(), run.now.stage(job))
+    return [summary, run.remember("page of items", version, lambda: _render_items(model, task, query))]
+
+
+def _score_text(entry: Mapping[str, Any]) -> str:
+    return show(score) if (score := main_score(entry)) else "no score"
+
+
+def _render_items(model: ScoredModel, task: str, query: Query) -> Html:
+    entry = model.entries[task]
+    version = (model.run.now.stage(model.job), model.name, task)
+    places = model.run.remember("items", version, lambda: list(_find_items(model, task)))
+    if not places:
+        return section("Items", note("The run does not have the details of this evaluation."))
+    verdicts = ["all", *sorted({place.verdict for place in places} - {""})]
+    only = query.choice("only", verdicts)
+    shown, pages = paginate([each for each in places if only in ("all", each.verdict)], query, _PAGE_SIZE)
+    records = (json.loads(storage.read_range(each.url, each.start, each.num_bytes).data) for each in shown)
+    filters = choices({verdict: query.address(only=verdict, page="") for verdict in verdicts}, only)
+    return section("Items", filters, *(_render_item(record, entry) for record in records), pages)
+
+
+def _find_items(model: ScoredModel, task: str) -> Iterator[_ItemPlace]:
+    """Yield the items of the job that has the results, or else of the jobs whose details it has merged."""
+    now = model.run.now
+    for job in now.lineage(model.job):
+        folder = now.folder(job)
+        urls = {} if "details" in released_ports(folder.url) else port_files(folder, "details")
+        if places := [place for url in urls.values() for place in _scan(url, model, task)]:
+            yield from places
+            return
+
+
+def _scan(url: str, model: ScoredModel, task: str) -> Iterator[_ItemPlace]:
+    entry = model.entries[task]
+    with storage.open_input(url) as file:
+        header = file.readline()
+        if json.loads(header).get("model") != model.results["model"]:
+            return
+        start = len(header)
+        for line in file:
+            if (record := json.loads(line))["task"] == task:
+                yield _ItemPlace(url, start, len(line), _verdict(record, entry))
+            start += len(line)
+
+
+def _normalisation(entry: Mapping[str, Any]) -> str:
+    metric = str(entry.get("metric", ""))
+    return metric.removeprefix("accuracy_") if metric.startswith("accuracy_") else _USUAL_NORMALISATION
+
+
+def _verdict(record: Mapping[str, Any], entry: Mapping[str, Any]) -> str:
+    """Return "right" or "wrong" by the task's primary metric; empty if its value is neither 1 nor 0."""
+    if record["kind"] == "choice":
+        score = correct(choice_scores(record), _normalisation(entry))
+    else:
+        score = record.get("scores", {}).get(entry.get("metric") or next(iter(entry["metrics"]), ""))
+    return {1.0: "right", 0.0: "wrong"}.get(score, "")
+
+
+def _render_item(record: Mapping[str, Any], entry: Mapping[str, Any]) -> Html:
+    verdict = _verdict(record, entry)
+    heading = tag("h4", record["id"], " ", pill(verdict) if verdict else "")
+    if record["kind"] == "text":
+        bits = -record["logprob"] / math.log(2) / max(1, record["num_bytes"])
+        return tag("article.item", heading, note(f"{record['num_tokens']:,} tokens, {bits:.3f} bits per byte"))
+    prompt = str(record["prompt"])
+    beginning = tag("details", tag("summary", "Its beginning"), tag("blockquote", prompt[:-_MAX_PROMPT]))
+    answers = _choices(record, _normalisation(entry)) if record["kind"] == "choice" else _answers(record)
+    quoted = join(beginning if len(prompt) > _MAX_PROMPT else "", tag("blockquote", prompt[-_MAX_PROMPT:]))
+    return tag("article.item", heading, quoted, answers)
+
+
+def _choices(record: Mapping[str, Any], normalisation: str) -> Html:
+    scores = choice_scores(record)
+    values = scores.normalised(normalisation)
+    chosen = values.index(max(values)) if values[1:] or scores.is_greedy else None
+    rows = (
+        [text, f"{value:.4g}", "right" if index in scores.right else "", "chosen" if index == chosen else ""]
+        for index, (text, value) in enumerate(zip(record["choices"], values, strict=True))
+    )
+    return table(["choice", f"log-probability, {normalisation.replace('_', ' ')}", "", ""], rows)
+
+
+def _answers(record: Mapping[str, Any]) -> Html:
+    labels = {"answers": "expected", "written": "generated", "extracted": "extracted", "remarks": "remark"}
+    labels |= {} if "written" in record else {"responses": "response"}
+    rows = [(label, tag("blockquote", each)) for key, label in labels.items() for each in record.get(key, ()) if each]
+    rows += [(name, join(value)) for name, value in record.get("scores", {}).items()]
+    return tag("dl.facts", *(join(tag("dt", label), tag("dd", value)) for label, value in rows))

@@ -1,0 +1,169 @@
+"""The jobs of a run, and one job with its shards and the explanation of its state."""
+
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.queue_view import submission_of
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.launch import is_queued
+from tokenmill.html import units
+from tokenmill.html.page import meter
+from tokenmill.operations.explain import explain
+from tokenmill.operations.job_labels import rate_label, state_label, tasks_label
+from tokenmill.operations.report_sections.jobs import job_html
+from tokenmill.operations.watch import JobView
+from tokenmill.ui.markup import Html, choices, join, link, note, paginate, pill, section, table, tag
+from tokenmill.ui.open_run import OpenRun
+from tokenmill.ui.query import Query
+
+__all__: list[str] = []
+
+_PAGE_SIZE = 50
+_MAX_MESSAGE = 300
+_SECONDS_PER_SHARD = 0.015
+"""An explanation reads the records of all shards, so that of a larger job is kept for longer."""
+_MIN_EXPLAIN_SECONDS = 10.0
+_SHARD_STATES = ("failed", "running", "to be tried again", "done", "waiting")
+
+
+def render(run: OpenRun, query: Query) -> list[Html]:
+    """Return the table of jobs, or the job or shard that the query names."""
+    now = run.now
+    if not query.text("job"):
+        return [_job_table(list(now.jobs.values()), query)]
+    job = query.choice("job", now.jobs)
+    base = query.only("run", "view", "job")
+    parts = [_job_table([now.jobs[job]], query)]
+    if query.text("shard"):
+        shard = query.count("shard")
+        records = [each for each in run.attempts(job) if each["shard"] == shard]
+        return [*parts, _explanation(run, job, f"{job}/{shard}"), attempt_table(records, job, query)]
+    pages = {"shards": base.address(), "figures, outputs and options": base.address(part="report")}
+    if query.text("part"):
+        report = run.report()
+        drawn = [Html(job_html(each, report["run"]["reported"])) for each in report["jobs"] if each["name"] == job]
+        return [*parts, choices(pages, "figures, outputs and options"), *drawn]
+    return [*parts, choices(pages, "shards"), _explanation(run, job, job), _shard_table(run, job, query)]
+
+
+def _job_table(views: Sequence[JobView], query: Query) -> Html:
+    rows = [
+        [
+            link(tag("b", view.status.name), query.only("run").address(view="jobs", job=view.status.name)),
+            pill(state_label(view.status)),
+            _progress(view),
+            rate_label(view),
+            tasks_label(view),
+            view.words[:_MAX_MESSAGE] or ", ".join(f"{name} {units.si(n)}" for name, n in view.counters.items()),
+        ]
+        for view in views
+    ]
+    return tag("section", table(["job", "state", "progress", "ETA", "tasks", ""], rows, "jobs"))
+
+
+def _progress(view: JobView) -> Html:
+    if view.training:
+        steps = view.training
+        return Html(meter(steps.step, steps.num_steps, "c0", f"step {steps.step:,} of {steps.num_steps:,}"))
+    if (total := view.status.num_shards) is None:
+        return join()
+    return Html(meter(view.status.done, total, "c0", f"shards: {view.status.done:,} of {total:,}"))
+
+
+def _explanation(run: OpenRun, job: str, target: str) -> Html:
+    """Return the sentences of ``tokenmill explain``."""
+    now = run.now
+    status = now.jobs[job].status
+    is_complete = status.state == "complete"
+
+    def compute() -> Html:
+        folder = now.folder(job)
+        # The run's own executor and site are not loaded: they may be code and files of another user.
+        launches = folder.launch_order()[-1:]
+        is_slurm = any(submission_of(folder, launch) for launch in launches)
+        if not (is_slurm or is_complete) and any(is_queued(folder, launch) for launch in launches):
+            return note("The queue of a custom executor is not asked from here; use `tokenmill explain`.")
+        executor = SlurmExecutor(Site(name="ui"), only_look=True) if is_slurm else LocalExecutor()
+        sentences = explain(run.url, target, executor).sentences
+        as_of = "" if is_complete else note(f"As of {units.moment(time.time())}.")
+        return join(*(tag("p.sentence", each) for each in sentences), as_of)
+
+    period = max(_MIN_EXPLAIN_SECONDS, _SECONDS_PER_SHARD * (status.num_shards or 0))
+    version = (now.stage(job), 0 if is_complete else time.monotonic() // period)
+    return section(f"Explain {target}", run.remember(("explain", target), version, compute))
+
+
+def _shard_table(run: OpenRun, job: str, query: Query) -> Html:
+    """Return a page of shards, those first that need attention."""
+    by_shard: dict[int, list[Mapping[str, Any]]] = {}
+    for record in run.attempts(job):
+        by_shard.setdefault(record["shard"], []).append(record)
+    states = _shard_states(run, job, by_shard)
+    counts = Counter(states)
+    labels = {"all": "all"} | {state: f"{counts[state]:,} {state}" for state in _SHARD_STATES}
+    only = query.choice("only", labels)
+    offered = {labels[each]: query.address(only=each, page="") for each in labels if counts[each] or each == "all"}
+    shards = [shard for shard, state in enumerate(states) if only in ("all", state)]
+    shown, pages = paginate(sorted(shards, key=lambda each: _SHARD_STATES.index(states[each])), query, _PAGE_SIZE)
+    rows = [
+        [
+            link(shard, query.only("run").address(view="jobs", job=job, shard=shard)),
+            pill(states[shard]),
+            len({each["attempt"] for each in by_shard.get(shard, ())}),
+            *(_attempt_cells(by_shard[shard][0], job, query) if shard in by_shard else [""] * 4),
+        ]
+        for shard in shown
+    ]
+    listed = table(["shard", "state", "attempts", "last node", "time", "log", "error"], rows)
+    return section("Shards", choices(offered, labels[only]), listed, pages) if states else join()
+
+
+def _shard_states(run: OpenRun, job: str, attempts: Mapping[int, Sequence[Mapping[str, Any]]]) -> list[str]:
+    now = run.now
+    status = now.jobs[job].status
+    if status.state == "complete":
+        return ["done"] * status.done
+
+    def read_settled() -> dict[int, str]:
+        folder = now.folder(job)
+        return dict.fromkeys(folder.quarantined(), "failed") | dict.fromkeys(folder.done(), "done")
+
+    states = {
+        shard: "running" if records[0]["outcome"] == "running" and status.running else "to be tried again"
+        for shard, records in attempts.items()
+    }
+    states |= run.remember(("settled", job), (now.stage(job), status.done), read_settled)
+    return [states.get(shard, "waiting") for shard in range(status.num_shards or 0)]
+
+
+def attempt_table(records: Sequence[Mapping[str, Any]], job: str, query: Query) -> Html:
+    """Return a page of attempts, with a link to each one's log."""
+    shown, pages = paginate(records, query, _PAGE_SIZE)
+    rows = (
+        [
+            each["shard"],
+            each["rank"],
+            units.moment(each["started"]),
+            pill("error" if each["outcome"] == "forgiven" else each["outcome"]),
+            *_attempt_cells(each, job, query),
+        ]
+        for each in shown
+    )
+    columns = ["shard", "rank", "started", "outcome", "node", "time", "log", "error"]
+    return section("Attempts", table(columns, rows), pages)
+
+
+def _attempt_cells(record: Mapping[str, Any], job: str, query: Query) -> list[object]:
+    seconds = "" if record["seconds"] is None else units.duration(record["seconds"])
+    error = (record["error"] or "")[:_MAX_MESSAGE]
+    return [record["host"], seconds, link(record["attempt"], log_address(record, job, query)), error]
+
+
+def log_address(record: Mapping[str, Any], job: str, query: Query) -> str:
+    """Return the address of an attempt's log."""
+    names = {name: record[name] for name in ("shard", "attempt", "rank")}
+    return query.only("run").address(view="logs", job=job, **names)

@@ -1,0 +1,78 @@
+"""The nodes on which a run has worked, with its stragglers and the nodes that it excludes."""
+
+import statistics
+from collections import defaultdict
+from dataclasses import dataclass, field
+
+from tokenmill.executors.nodes.exclusions import read_exclusions
+from tokenmill.html import units
+from tokenmill.operations.report import FAILED_OUTCOMES
+from tokenmill.ui.markup import Html, join, note, paginate, pill, section, table
+from tokenmill.ui.open_run import OpenRun
+from tokenmill.ui.query import Query
+
+__all__: list[str] = []
+
+_PAGE_SIZE = 100
+_MAX_EVENTS = 100
+_MIN_SHARDS = 5
+"""Fewer shards say nothing about the speed of a node."""
+
+
+@dataclass
+class _Node:
+    """The work and the faults of one node."""
+
+    num_running: int = 0
+    num_done: int = 0
+    num_failed: int = 0
+    relative_times: list[float] = field(default_factory=list)
+    """The time of each of its shards, divided by the median of that shard's job."""
+    remarks: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def slowdown(self) -> float:
+        return statistics.median(self.relative_times) if len(self.relative_times) >= _MIN_SHARDS else 0.0
+
+
+def render(run: OpenRun, query: Query) -> list[Html]:
+    """Return the table of nodes, those with faults first, and the events that name a node."""
+    nodes: defaultdict[str, _Node] = defaultdict(_Node)
+    for job in run.now.jobs:
+        _count_attempts(run, job, nodes)
+    events = [event for event in run.events() if event.kind in ("straggler", "excluded_node", "restart")]
+    for event in events:
+        if event.kind == "straggler":
+            nodes[event.details["host"]].remarks["straggler"] = f"{units.moment(event.time)}: {event.text}"
+    for exclusion in read_exclusions(run.url):
+        nodes[exclusion.node].remarks["excluded"] = exclusion.reason
+    names = sorted(nodes, key=lambda name: (not nodes[name].remarks, -nodes[name].num_failed, -nodes[name].slowdown, name))
+    shown, pages = paginate(names, query, _PAGE_SIZE)
+    columns = ["node", "running", "done", "failed", "time of a shard", ""]
+    remark = note("The counts are attempts, one for each rank. The time is relative to the job's median.")
+    parts = [section("Nodes", table(columns, (_row(name, nodes[name]) for name in shown)), pages, remark)]
+    rows = [(units.moment(each.time), each.job, each.text) for each in reversed(events[-_MAX_EVENTS:])]
+    listed = table(["time", "job", "event"], rows) if rows else note("There have been none.")
+    more = note("`tokenmill alerts RUN` lists the earlier ones.") if len(events) > len(rows) else ""
+    return [*parts, section("Stragglers, exclusions and restarts", listed, more)]
+
+
+def _count_attempts(run: OpenRun, job: str, nodes: defaultdict[str, _Node]) -> None:
+    records = run.attempts(job)
+    status = run.now.jobs[job].status
+    for record in records:
+        node = nodes[record["host"]]
+        node.num_running += record["outcome"] == "running" and status.running > 0
+        node.num_done += record["outcome"] == "done"
+        node.num_failed += record["outcome"] in FAILED_OUTCOMES
+    done = [each for each in records if each["outcome"] == "done" and each["seconds"]]
+    if done and status.done >= _MIN_SHARDS:
+        median = statistics.median(each["seconds"] for each in done)
+        for record in done:
+            nodes[record["host"]].relative_times.append(record["seconds"] / median)
+
+
+def _row(name: str, node: _Node) -> list[object]:
+    counts = (f"{count:,}" for count in (node.num_running, node.num_done, node.num_failed))
+    remarks = join(*(note(pill(kind), " ", text) for kind, text in node.remarks.items()))
+    return [name, *counts, f"{node.slowdown:.2f} ×" if node.slowdown else "", remarks]

@@ -1,0 +1,40 @@
+"""The views that are parts of ``report.html``."""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from tokenmill.html import units
+from tokenmill.operations.report_sections.data import data_html
+from tokenmill.operations.report_sections.results import results_html
+from tokenmill.operations.report_sections.scheduler import scheduler_html
+from tokenmill.ui.markup import Html, note, tag
+from tokenmill.ui.open_run import OpenRun
+from tokenmill.ui.query import Query
+
+__all__: list[str] = []
+
+
+def render_results(run: OpenRun, query: Query) -> list[Html]:
+    """Return what the run has made: tables and generated texts."""
+    return _render(run, "results", lambda report: results_html(report, with_curves=False))
+
+
+def render_data(run: OpenRun, query: Query) -> list[Html]:
+    """Return the funnel of documents."""
+    return _render(run, "counts of documents", data_html)
+
+
+def render_scheduler(run: OpenRun, query: Query) -> list[Html]:
+    """Return failures, goodput, events, the graph, the timeline and the usage."""
+    return _render(run, "attempts", scheduler_html)
+
+
+def _render(run: OpenRun, subject: str, draw: Callable[[Mapping[str, Any]], str]) -> list[Html]:
+    report = run.report()
+    reported = report["run"]["reported"]
+    content = Html(run.remember(("part of the report", subject), reported, lambda: draw(report)))
+    parts = [content or tag("section", note(f"This run has no {subject}."))]
+    if run.now.summary.state == "running":
+        renewal = "It is renewed at every event and checkpoint, and with every 5 % of a job's shards."
+        parts.append(note(f"As of {units.moment(reported)}. {renewal}"))
+    return parts
