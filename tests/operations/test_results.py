@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill.operations.report_page import _results
+from tokenmill.operations.report_sections.results import results_html
 from tokenmill.operations.results import print_next, print_results, results_of
 
 REPORT = json.loads((Path(__file__).parents[1] / "executors/golden" / "quickstart_report.json").read_text())
@@ -130,4 +130,4 @@ def test_the_page_has_the_tables_of_a_training_among_its_results():
     titles = ["Held-out loss before and after", "Options of the model of train", "Details"]
     train = next(job for job in jobs if job["name"] == "train")
     train["figures"] += [{"kind": "table", "title": each, "columns": ["a"], "rows": [[1]]} for each in titles]
-    assert [_results(jobs).count(title) for title in titles] == [1, 1, 0]
+    assert [results_html({**REPORT, "jobs": jobs}).count(title) for title in titles] == [1, 1, 0]

@@ -82,6 +82,8 @@ class JobStatus:
     """Remaining time of a shard, as its attempt reported last; None if unknown."""
     activity: str = ""
     """State of its newest launch on SLURM, as ``Activity.kind``; empty if there is none."""
+    shard_share: float | None = None
+    """The share that is done of the shard of ``left_seconds``; None if unknown."""
 
 
 def read_run(run_url: str) -> dict[str, Any]:
@@ -274,7 +276,8 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueView | None)
     may_run = bool(launch) and activity.kind in ("running", "unknown")
     leased = set(folder.leased(launch)) - done - set(quarantined) if may_run else set()
     state: State = "waiting" if num_shards is None else "planned"
-    message, left_seconds = activity.message, None
+    message = activity.message
+    progress: Mapping[str, Any] = {}
     if quarantined:
         state, message = "failed", _reasons(quarantined)
     elif folder.is_cancelled():
@@ -282,7 +285,8 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueView | None)
     elif leased:
         state = "running"
         if not message:
-            message, left_seconds = _progress_message(folder, leased)
+            progress = _read_progress(folder, leased)
+            message = str(progress.get("text", ""))
     elif activity.kind == "ended" and not driven:
         is_continued = queue is not None and queue.has_controller()
         state = state if is_continued else "stopped"
@@ -302,7 +306,8 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueView | None)
         running=len(leased),
         folder=folder.url,
         message=message,
-        left_seconds=left_seconds,
+        left_seconds=progress.get("left_seconds"),
+        shard_share=progress.get("share"),
         activity=activity.kind if has_queue else "",
     )
 
@@ -348,11 +353,11 @@ def _reasons(quarantined: Mapping[int, str]) -> str:
     return ("\n" if any("\n" in reason for reason in sharing) else "; ").join(lines)
 
 
-def _progress_message(folder: JobFolder, leased: set[int]) -> tuple[str, float | None]:
-    """Last message and remaining seconds reported by a running attempt; empty and None if there are none."""
+def _read_progress(folder: JobFolder, leased: set[int]) -> Mapping[str, Any]:
+    """The last progress that a running attempt has reported; empty if there is none."""
     url = folder.at("now.json")
     now = storage.read_json(url) if storage.exists(url) else {"shard": -1}
-    return (str(now["text"]), now.get("left_seconds")) if now["shard"] in leased else ("", None)
+    return now if now["shard"] in leased else {}
 
 
 def _submission_message(folder: JobFolder, launch: str) -> str:

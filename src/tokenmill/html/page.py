@@ -40,8 +40,8 @@ def meter(value: float, maximum: float, colour: str, text: str) -> str:
 
 
 def figure_grid(figures: Sequence[Mapping[str, Any]]) -> str:
-    """Figures of ``telemetry.Report`` side by side."""
-    content = "".join(_figure(figure) for figure in figures)
+    """Figures of ``telemetry.Report`` side by side; those without rows or items are left out."""
+    content = "".join(_figure(figure) for figure in figures if figure.get("rows", figure.get("items", True)))
     return f'<div class="figures">{content}</div>' if content else ""
 
 
@@ -87,7 +87,7 @@ def _figure(figure: Mapping[str, Any]) -> str:
     """A figure of ``telemetry.Report``; a placeholder for an unknown kind."""
     kind = figure["kind"]
     if kind == "series":
-        content = svg.line_plot(figure["x_label"], figure["y_label"], figure["lines"])
+        content = svg.line_plot(figure["x_label"], figure["y_label"], figure["lines"], figure.get("dots"))
     elif kind == "table":
         content = table(figure["columns"], figure["rows"])
     elif kind == "bars":

@@ -26,6 +26,11 @@ a { color: inherit } small, .quiet { color: var(--soft); font-size: 13px; font-w
 .kicker { margin: 0; color: var(--soft); letter-spacing: .08em; font-size: 13px }
 section { background: var(--card); border: 1px solid var(--line); border-radius: 12px;
   padding: 18px 20px; margin: 18px 0 }
+.contents { position: sticky; top: 0; z-index: 1; display: flex; gap: 24px; background: var(--paper);
+  border-bottom: 1px solid var(--line) }
+.contents a { padding: 10px 0; font-weight: 600; text-decoration: none }
+.contents a:hover { color: var(--live) } .part, .part section { scroll-margin-top: 56px }
+.part + .part { margin-top: 44px } header { overflow-wrap: anywhere }
 footer { color: var(--soft); font-size: 13px; text-align: center; margin-top: 30px }
 .pill { font-size: 12px; font-weight: 600; padding: 2px 10px; border-radius: 99px;
   vertical-align: middle;
@@ -134,7 +139,7 @@ text { fill: var(--ink);
   .events .scroll td { border: 0; padding: 0 10px 0 0; max-width: none; color: var(--soft) }
   .events .scroll td:last-child { width: 100%; color: inherit }
   .usage .meter + span { white-space: normal } }
-@media print { section { break-inside: avoid; border: none } }
+@media print { .contents { display: none } section { break-inside: avoid; border: none } }
 """
 )
 _LIGHT_COLOURS = re.findall(r"--p(\d): (#\w+)", STYLE.partition("@media")[0])

@@ -31,6 +31,7 @@ _TIME_WIDTH, _TIME_HEIGHT = 1000, 24
 """Size of a row of the timeline, in units that the page stretches."""
 _MIN_BAND = 4
 Point = tuple[float, float]
+_Lines = Mapping[str, Sequence[Sequence[float]]]
 
 
 def ticks(low: float, high: float, count: int) -> list[float]:
@@ -44,13 +45,14 @@ def ticks(low: float, high: float, count: int) -> list[float]:
     return [round(index * step, 12) for index in range(first, last + 1)]
 
 
-def line_plot(x_label: str, y_label: str, lines: Mapping[str, Sequence[Sequence[float]]]) -> str:
-    """Line plot with axes, grid and legend; points that are not finite are left out."""
-    clean = {label: _downsample(_finite(line)) for label, line in lines.items()}
+def line_plot(x_label: str, y_label: str, lines: _Lines, dots: _Lines | None = None) -> str:
+    """Line plot with axes, grid, legend and unconnected ``dots``; points that are not finite are left out."""
+    dots = dots or {}
+    clean = {label: _downsample(_finite(line)) for label, line in {**lines, **dots}.items()}
     if not any(clean.values()):
         return '<p class="quiet">no points</p>'
     title = f"{y_label} over {x_label}: {', '.join(clean)}"
-    parts = _plot_parts(x_label, y_label, clean)
+    parts = _plot_parts(x_label, y_label, clean, dotted=list(dots))
     return drawing(_PLOT_WIDTH, _PLOT_HEIGHT, parts, title) + legend(list(clean))
 
 
@@ -70,7 +72,9 @@ def plot_file(x_label: str, y_label: str, lines: Mapping[str, Sequence[Sequence[
     )
 
 
-def _plot_parts(x_label: str, y_label: str, clean: Mapping[str, Sequence[Point]]) -> list[str]:
+def _plot_parts(
+    x_label: str, y_label: str, clean: Mapping[str, Sequence[Point]], dotted: Sequence[str] = ()
+) -> list[str]:
     """Return the grid, the labels and the curves of a line plot."""
     points = [point for line in clean.values() for point in line]
     x_ticks = ticks(min(x for x, _ in points), max(x for x, _ in points), 5)
@@ -97,9 +101,9 @@ def _plot_parts(x_label: str, y_label: str, clean: Mapping[str, Sequence[Point]]
         f'<text class="label middle" transform="translate(11 {(top + bottom) / 2}) rotate(-90)">'
         f"{escape(y_label)}</text>"
     )
-    parts.extend(
-        _curve(index, label, [place(p) for p in line]) for index, (label, line) in enumerate(clean.items())
-    )
+    for index, (label, line) in enumerate(clean.items()):
+        pieces = [[point] for point in line] if label in dotted else [line]
+        parts.extend(_curve(index, label, [place(point) for point in piece]) for piece in pieces)
     return parts
 
 

@@ -10,7 +10,20 @@ import math
 import re
 import time
 
-__all__ = ["duration", "hours", "moment", "price", "printable", "rate", "si", "size", "with_error"]
+__all__ = [
+    "counted",
+    "duration",
+    "hours",
+    "moment",
+    "percent",
+    "price",
+    "printable",
+    "rate",
+    "rough_duration",
+    "si",
+    "size",
+    "with_error",
+]
 
 _PREFIXES = ((1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k"))
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
@@ -41,6 +54,31 @@ def duration(seconds: float) -> str:
     if whole < 3600:
         return f"{whole // 60} min {whole % 60} s"
     return f"{whole // 3600} h {whole % 3600 // 60} min"
+
+
+def rough_duration(seconds: float) -> str:
+    """An estimated time span, without digits that an estimate does not have.
+
+    >>> rough_duration(0.3), rough_duration(75.2), rough_duration(1234)
+    ('1 s', '1 min 15 s', '21 min')
+    """
+    if seconds < 10:
+        return f"{math.ceil(seconds)} s"
+    return f"{round(seconds / 60)} min" if 600 <= seconds < 3570 else duration(seconds)
+
+
+def counted(count: int, noun: str) -> str:
+    """A count with a noun whose plural is regular.
+
+    >>> counted(1, "file"), counted(1200, "file")
+    ('1 file', '1,200 files')
+    """
+    return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
+
+
+def percent(part: float, whole: float) -> str:
+    """A share in whole percent; a dash if the whole is empty."""
+    return f"{100 * part / whole:.0f} %" if whole else "–"
 
 
 def with_error(value: float, error: float) -> str:

@@ -4,6 +4,8 @@ watch, cost, goodput                     poll the progress and resource usage of
 progress, tables, terminal, job_labels   print them
 training_labels                          texts about trainings and events, for terminal and report
 report, funnel, report_page, results     report.json, report.html, and the summary in the terminal
+report_sections/                         the parts of report.html, which the live pages share
+runs/                                    lists of runs, and the remaining time of a whole run
 explain, attach, cancel                  examine or stop a job or a shard
 verify, gc, idle                         check and remove files, unless tasks may still need them
 alerts, notify, prometheus               alerts, notifications and metrics

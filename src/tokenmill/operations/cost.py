@@ -45,6 +45,10 @@ class Prices:
     core_hour: float = 0.0
     gpu_hour: float = 0.0
 
+    def cost(self, core_hours: float, gpu_hours: float) -> float:
+        """Return the price of so many hours."""
+        return core_hours * self.core_hour + gpu_hours * self.gpu_hour
+
 
 def record_prices(run_url: str, prices: Prices) -> None:
     """Save the prices in the run folder."""
@@ -288,7 +292,7 @@ class _Tally:
             gpu_hours=gpu_hours,
             max_rss_bytes=self._max_rss_bytes,
             memory_bytes=resources.memory_bytes,
-            cost=core_hours * prices.core_hour + gpu_hours * prices.gpu_hour,
+            cost=prices.cost(core_hours, gpu_hours),
         )
 
     def last_seconds(self, record: Mapping[str, Any]) -> float:

@@ -31,7 +31,7 @@ from tokenmill.operations.sweep import summarise_sweep
 from tokenmill.operations.training_labels import collect_events
 from tokenmill.telemetry import Counters
 
-__all__ = ["FAILED_OUTCOMES", "log_tail", "mark_lost", "write_report"]
+__all__ = ["FAILED_OUTCOMES", "collect", "log_tail", "mark_lost", "write_report"]
 
 _FORMAT = 1
 _MAX_OUTPUTS = 1000
@@ -41,7 +41,7 @@ _LOG_TAIL_LINES = 40
 _LOG_TAIL_BYTES = 20_000
 FAILED_OUTCOMES = ("error", "forgiven", "lost")
 """Outcomes of attempts that failed."""
-_REDACTED_KEYS = ("message", "config", "figures", "failures", "inputs", "recent")
+_REDACTED_KEYS = ("message", "config", "figures", "curves", "curve_notes", "failures", "inputs", "recent")
 """Keys whose text comes from entries, users or other programs, and so may contain secrets."""
 
 
@@ -52,17 +52,36 @@ def write_report(run_url: str, redactor: Redactor | None = None) -> str:
         InputError: the folder is not a run.
     """
     run_url = storage.absolute(run_url)
-    report = collect(run_url)
-    for part in (report["run"], report["events"], report.get("sweep", {}), *report["jobs"]):
-        part.update({key: (redactor or Redactor()).value(part[key]) for key in _REDACTED_KEYS if key in part})
+    report = collect(run_url, redactor)
     storage.write_atomic(storage.join(run_url, "report.json"), storage.dump_json(report, indent=1))
     url = storage.join(run_url, "report.html")
     storage.write_atomic(url, html_page(report).encode())
     return url
 
 
-def collect(run_url: str) -> dict[str, Any]:
-    """Plain values of a run's report, complete or not."""
+def collect(run_url: str, redactor: Redactor | None = None, *, with_curves: bool = True) -> dict[str, Any]:
+    """Return the plain values of a run's report, complete or not; no file is written.
+
+    Args:
+        run_url: the run's folder.
+        redactor: hides secrets in the texts.
+        with_curves: whether the steps of trainings are read, for the ``curves`` of their jobs.
+
+    Raises:
+        InputError: the folder is not a run.
+    """
+    report = _collect_jobs(storage.absolute(run_url))
+    for job in report["jobs"]:
+        if with_curves and job["layout"] == "gang" and job["state"] != "waiting":
+            from tokenmill.operations.report_sections.curves import collect_curves  # it imports numpy
+
+            job.update(collect_curves(JobFolder(job["folder"]), is_complete=job["state"] == "complete"))
+    for part in (report["run"], report["events"], report.get("sweep", {}), *report["jobs"]):
+        part.update({key: (redactor or Redactor()).value(part[key]) for key in _REDACTED_KEYS if key in part})
+    return report
+
+
+def _collect_jobs(run_url: str) -> dict[str, Any]:
     run = read_run(run_url)
     now = time.time()
     prices, driven = cost.prices_of(run_url), driver_of(run_url) is not None
@@ -136,7 +155,7 @@ def _job(
 ) -> dict[str, Any]:
     """Report values of one job."""
     job = folder.job
-    result = folder.manifest() or merge_commits(folder.record, list(folder.commits()))
+    result = folder.manifest() or merge_commits(folder.record, folder.commits())
     rejected = f"{(job.config.get('writer') or {}).get('rejected_port') or 'rejected'}/"
     failures = _failures(folder, attempts)
     training = AttemptHistory(folder).view(status.state)

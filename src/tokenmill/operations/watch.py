@@ -9,7 +9,7 @@ import re
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
@@ -17,7 +17,7 @@ from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.backends.slurm.queue_view import QueueView
 from tokenmill.executors.leases import Observer
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import JobStatus, driver_of, folders_of, job_status, queue_of
+from tokenmill.executors.run_state import JobStatus, driver_of, job_status, queue_of, read_run
 from tokenmill.operations.cost import Usage, UsageTracker, prices_of
 from tokenmill.operations.goodput import AttemptHistory, TrainingView
 from tokenmill.telemetry import Counters
@@ -62,6 +62,10 @@ class JobView:
     """The job's progress message, or the last line of its newest log."""
     training: TrainingView | None = None
     """Step, last checkpoint and goodput; None unless the job is a training that has begun its steps."""
+    parents: tuple[str, ...] = ()
+    """Jobs that it waits for."""
+    planned_seconds: float | None = None
+    """Its part of the run's time budget; None without one, and once its stage has begun."""
 
 
 class Watcher:
@@ -83,26 +87,41 @@ class Watcher:
         """True if a driver may poll again; polling takes at most a tenth of its time."""
         return self._clock() >= self._due
 
-    def poll(self, statuses: Sequence[JobStatus] | None = None) -> list[JobView]:
-        """Views of all jobs in topological order; ``statuses`` that are given are not read again.
+    def poll(
+        self, statuses: Sequence[JobStatus] | None = None, *, queue: QueueView | None = None
+    ) -> list[JobView]:
+        """Views of all jobs in topological order; given ``statuses`` and ``queue`` are not read again.
 
         Raises:
             InputError: the folder is not a run.
         """
         began = self._clock()
         driven = driver_of(self._run_url) is not None
-        self.queue = queue_of(self._run_url)
+        self.queue = queue or queue_of(self._run_url)
         known = {status.folder: status for status in statuses or ()}
         views = []
-        for folder in folders_of(self._run_url).values():
-            if folder.url not in self._jobs:
-                self._jobs[folder.url] = _JobWatch(folder, UsageTracker(folder, self._prices), self._clock)
-            job = self._jobs[folder.url]
-            status = known.get(folder.url) or job.status(driven=driven, queue=self.queue)
-            views.append(job.view(status))
+        run = read_run(self._run_url)
+        for row in run["jobs"]:
+            url = storage.join(self._run_url, row["folder"])
+            if url not in self._jobs:
+                folder = JobFolder(url)
+                self._jobs[url] = _JobWatch(folder, UsageTracker(folder, self._prices), self._clock)
+            job = self._jobs[url]
+            status = known.get(url) or job.status(driven=driven, queue=self.queue)
+            views.append(job.view(status, tuple(row["parents"])))
         now = self._clock()
         self._due = now + max(_MIN_SECONDS, 9 * (now - began))
-        return views
+        return _with_budget(views, budget) if (budget := run["recipe"].get("budget")) else views
+
+
+def _with_budget(views: Sequence[JobView], budget: Mapping[str, Any]) -> list[JobView]:
+    """Give the planned time of each stage that has not begun to its last job, which ends the stage."""
+    planned: dict[str, float] = {}
+    for stage in budget["stages"]:
+        jobs = [view.status for view in views if view.status.name in stage["jobs"]]
+        if jobs and all(status.state == "waiting" for status in jobs):
+            planned |= {status.name: 0.0 for status in jobs} | {jobs[-1].name: stage["seconds"]}
+    return [replace(view, planned_seconds=planned.get(view.status.name)) for view in views]
 
 
 def plain(view: JobView) -> dict[str, Any]:
@@ -130,14 +149,16 @@ class _JobWatch:
             return self._complete.status
         return job_status(self._folder, driven=driven, queue=queue)
 
-    def view(self, status: JobStatus) -> JobView:
+    def view(self, status: JobStatus, parents: tuple[str, ...]) -> JobView:
         """The job as it is now."""
         if status.state == "complete":
             if self._complete is None:
                 counters = main_counters(status.counters)
                 usage = self._account.poll(alive=False)
                 training = self._history.view(status.state)
-                self._complete = JobView(status=status, usage=usage, counters=counters, training=training)
+                self._complete = JobView(
+                    status=status, usage=usage, counters=counters, training=training, parents=parents
+                )
             return self._complete
         self._complete = None
         usage = self._account.poll(alive=bool(status.running))
@@ -147,8 +168,8 @@ class _JobWatch:
         counters, rates = self._counters(status, rate)
         is_active = bool(status.running or alive)
         left_seconds = _left_seconds(left, max(status.running, alive), usage, rate) if is_active else None
-        if left == 1 and status.left_seconds is not None:  # the entry's own estimate is better
-            left_seconds = status.left_seconds
+        if status.left_seconds is not None and (left == 1 or left_seconds is None):
+            left_seconds = _left_by_own_estimate(status, status.left_seconds, left)
         return JobView(
             status=status,
             usage=usage,
@@ -160,6 +181,7 @@ class _JobWatch:
             rates=rates if is_active else {},
             words=status.message or self._last_line(),
             training=self._history.view(status.state),
+            parents=parents,
         )
 
     def _rate(self, status: JobStatus, usage: Usage) -> float:
@@ -250,6 +272,16 @@ def last_line(url: str) -> str:
         return ""
     nonempty = [line.strip() for line in lines if line.strip()]
     return _LOG_PREFIX.sub(r"\1 ", nonempty[-1])[:_WIDTH] if nonempty else ""
+
+
+def _left_by_own_estimate(status: JobStatus, shard_left_seconds: float, left: int) -> float | None:
+    """Time for the remaining shards, if all take as long as the one that has reported its progress."""
+    later_rounds = -(-left // max(1, status.running)) - 1
+    if later_rounds <= 0:
+        return shard_left_seconds
+    if status.shard_share is None or status.shard_share >= 1:
+        return None
+    return shard_left_seconds * (1 + later_rounds / (1 - status.shard_share))
 
 
 def _left_seconds(left: int, num_tasks: int, usage: Usage, rate: float) -> float | None:

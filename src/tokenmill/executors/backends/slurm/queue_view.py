@@ -4,10 +4,11 @@ A job that is listed is there. That it is not listed proves something only if th
 to which it was submitted, and shows this user the jobs of its owner.
 """
 
+import contextlib
 import os
 import pwd
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -26,6 +27,7 @@ __all__ = [
     "controllers_of",
     "is_open",
     "jobs_command",
+    "share_query",
     "submission_of",
     "submissions_of",
 ]
@@ -160,6 +162,7 @@ class QueueView:
         self._read_submissions = submissions
         self._timeout_seconds = timeout_seconds
         self._read_config = config or (lambda: read_config(timeout_seconds))
+        self._shared: QueueView | None = None
 
     @cached_property
     def submissions(self) -> dict[str, Submission]:
@@ -169,6 +172,8 @@ class QueueView:
     @cached_property
     def listed(self) -> dict[str, list[QueuedJob]] | None:
         """Token -> its jobs in the queue; None if SLURM does not answer."""
+        if self._shared:
+            return self._shared.listed
         command = [*jobs_command(self.submissions.values()), "--format=%j|%i|%u|%T|%P|%r"]
         try:
             answer = run_client(command, timeout_seconds=self._timeout_seconds)
@@ -183,6 +188,8 @@ class QueueView:
 
     @cached_property
     def _config(self) -> Mapping[str, str] | None:
+        if self._shared:
+            return self._shared._config
         try:
             return self._read_config()
         except SubmissionError:
@@ -211,3 +218,19 @@ class QueueView:
         """Whether a controller of the run is queued, which will continue it."""
         tokens = [token for token, each in self.submissions.items() if each.is_controller]
         return any(not job.is_ending for token in tokens for job in (self.listed or {}).get(token, ()))
+
+
+def share_query(views: Sequence[QueueView], unreadable: tuple[type[Exception], ...]) -> None:
+    """Let the unused views of several runs share one ``squeue``.
+
+    A view whose submissions raise one of the errors ``unreadable`` raises it only to its own user.
+    """
+
+    def submissions() -> Iterator[Submission]:
+        for view in views:
+            with contextlib.suppress(*unreadable):
+                yield from view.submissions.values()
+
+    shared = QueueView(submissions)
+    for view in views:
+        view._shared = shared

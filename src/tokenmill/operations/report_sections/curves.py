@@ -1,0 +1,45 @@
+"""The curves of a training as values of the report, whatever the state of its job."""
+
+import math
+from typing import Any
+
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.gangs.curve_files import list_curve_files
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.operations.curves.figures import figures_so_far
+from tokenmill.operations.curves.history import Curves
+from tokenmill.operations.curves.reading import CurveReader
+
+__all__ = ["collect_curves"]
+
+_MAX_NAMED_STEPS = 8
+_NOTES = {"not finite": "The loss was not finite at", "restart": "The training was restarted after"}
+
+
+def collect_curves(folder: JobFolder, *, is_complete: bool) -> dict[str, Any]:
+    """Return ``curves``, the figures of every step so far, and ``curve_notes``, what these cannot show."""
+    reader = CurveReader(folder)
+    try:
+        if is_complete and not list_curve_files(folder.url):  # its own figures have all that was logged
+            return {}
+        curves = reader.poll()
+    except TokenmillError as error:
+        return {"curve_notes": [f"The curves cannot be read, since {error.what}: {error.where}"]}
+    figures = figures_so_far(curves)
+    pairs = zip(curves.spikes("step"), curves.spikes("loss"), strict=True)
+    spikes = [[int(step), float(loss)] for step, loss in pairs if math.isfinite(loss)]
+    for figure in figures:
+        if spikes and figure["title"] == "Loss":
+            figure["dots"] = {"rolled back": spikes}
+    return {"curves": figures, "curve_notes": [*_describe_marks(curves), *reader.problems.values()]}
+
+
+def _describe_marks(curves: Curves) -> list[str]:
+    marks = curves.marks()
+    notes = []
+    for kind, beginning in _NOTES.items():
+        if steps := [str(mark.step) for mark in marks if mark.kind == kind]:
+            earlier = ", and earlier ones" if len(steps) > _MAX_NAMED_STEPS else ""
+            noun = "steps" if len(steps) > 1 else "step"
+            notes.append(f"{beginning} {noun} {', '.join(steps[-_MAX_NAMED_STEPS:])}{earlier}.")
+    return notes

@@ -1,0 +1,46 @@
+"""The section of one job: its figures, counters, outputs and definition."""
+
+from collections.abc import Mapping
+from html import escape
+from typing import Any
+
+from tokenmill.html import units
+from tokenmill.html.page import details, figure_grid, table
+from tokenmill.operations.report_sections.parts import fact_list, pill, preformatted
+from tokenmill.storage import dump_json
+
+__all__ = ["job_html"]
+
+
+def job_html(job: Mapping[str, Any], reported: float) -> str:
+    """Return the section ``#job-NAME`` for one of a report's ``jobs``; ``reported`` is the report's time."""
+    facts = [
+        f"{job['done']} of {units.counted(job['num_shards'], 'shard')} done" if job["num_shards"] else "",
+        "attempts: " + ", ".join(f"{count} {outcome}" for outcome, count in job["outcomes"].items()),
+        f"{units.duration(job['seconds'])} over all tasks" if job["seconds"] else "",
+        f"at most {units.size(job['max_rss_bytes'])} of memory" if job["max_rss_bytes"] else "",
+        f"{units.size(job['output_bytes'])} in {units.counted(job['num_outputs'], 'file')}"
+        if job["num_outputs"]
+        else "",
+    ]
+    known = "".join(f"<span>{escape(fact)}</span>" for fact in facts if fact and job["outcomes"])
+    values = {"entry": job["entry"], "folder": job["folder"], "identity": job["identity"]}
+    config = preformatted(dump_json(job["config"], indent=2).decode()) if job["config"] else ""
+    figures = "" if job["is_last"] else figure_grid(job["figures"])
+    definition = details("Definition", fact_list(values) + config)
+    badge = pill(job["state"], reported)
+    return (
+        f'<section id="job-{escape(job["name"])}"><h2>{escape(job["name"])} {badge}</h2>'
+        f'<p class="facts-line">{known}</p>{preformatted(job["message"]) if job["message"] else ""}{figures}'
+        f'<div class="more">{details("Counters", _counters(job["counters"]))}'
+        f"{details('Outputs', _outputs(job))}{definition}</div></section>"
+    )
+
+
+def _counters(counters: Mapping[str, float]) -> str:
+    return table(["counter", "value"], counters.items()) if counters else ""
+
+
+def _outputs(job: Mapping[str, Any]) -> str:
+    rows = [(output["name"], units.size(output["bytes"]), output["sha256"]) for output in job["outputs"]]
+    return table(["file", "size", "SHA-256"], rows, job["outputs_left_out"]) if rows else ""
