@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 from tokenmill import paths
 from tokenmill.errors import FormatError, MissingExtraError, StorageError
-from tokenmill.object_store import FileInfo, Upload, local, lookup, sharing
+from tokenmill.object_store import FileInfo, Upload, confinement, local, lookup, sharing
 from tokenmill.object_store.names import FileRange
 from tokenmill.object_store.ranges import OpenedFile, RangeReader, input_errors
 from tokenmill.object_store.versions import FileState
@@ -256,6 +256,7 @@ def read_bytes(url: str) -> bytes:
     with input_errors(url):
         if is_local(url):
             return lookup.read_file(_path_of(url))
+        confinement.check_url(url)
         if store := _s3(url):
             return store.read(url)
         if _served(url):
@@ -288,6 +289,7 @@ def read_range(url: str, start: int, count: int) -> FileRange:
     """
     with input_errors(url):
         if store := _s3(url):
+            confinement.check_url(url)
             return store.read_range(url, start, count)
         with open_input(url) as file:
             num_bytes = file.seek(0, io.SEEK_END)
@@ -338,7 +340,8 @@ def open_input(url: str, *, span: tuple[int, int | None] | None = None, version:
         if is_local(path := cached_copy(url) or url):
             if version:
                 FileState(num_bytes=lookup.retried(os.stat, _path_of(path)).st_size).check(url, version)
-            return lookup.retried(lambda name: Path(name).open("rb"), _path_of(path))
+            return lookup.retried(lookup.open_file, _path_of(path))
+        confinement.check_url(url)
         if store := _s3(url):
             reader: RangeReader = store.open(url, version)
         elif served := _served(url):

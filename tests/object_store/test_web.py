@@ -144,7 +144,7 @@ def test_a_failing_file_system_is_never_damage(url, monkeypatch, tmp_path):
 
     data, account = table(range(400)), Account()
     monkeypatch.setattr("fsspec.implementations.memory.MemoryFileSystem.open", lambda *_: Failing(data))
-    monkeypatch.setattr("pathlib.Path.open", lambda *_: Failing(data))
+    monkeypatch.setattr("tokenmill.object_store.lookup.open_file", lambda *_: Failing(data))
     with pytest.raises(NetworkError if "://" in url else OSError, match="the server is gone"):
         list(read_documents(pieces_of(url, len(data), 1), account=account))
     assert account.broken == {}

@@ -3,7 +3,6 @@
 import contextlib
 import itertools
 import re
-import shutil
 import socket
 import threading
 import time
@@ -14,6 +13,8 @@ import pytest
 import tokenizers
 import uvicorn
 from chat_models import chat_tokenizer, family
+from lib.browser import NO_BROWSER, PATIENCE_MS, find_browser, running_browser
+from playwright.sync_api import expect
 from scripted_model import ScriptedBatcher
 
 from tokenmill.serving.app import make_app
@@ -21,16 +22,6 @@ from tokenmill.serving.page import MAX_CHARACTERS, render_markdown
 from tokenmill.serving.service import Service
 from tokenmill.tokens.tokenizer import Tokenizer
 
-playwright = pytest.importorskip("playwright.sync_api")
-expect = playwright.expect
-
-BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
-OFFLINE = (
-    "--disable-background-networking",
-    "--no-proxy-server",
-    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-)
-PATIENCE_MS = 120_000
 CODE = f'print("<b>{"wide " * 40}</b>")\n'
 ANSWER = f"""## Sorting
 
@@ -94,12 +85,11 @@ def serve(model: Any, key: str = "") -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
-    path = next(filter(None, map(shutil.which, BROWSERS)), None)
-    if path is None:
-        pytest.skip("no Chromium on PATH; on Debian: apt-get install chromium-headless-shell")
+    if find_browser() is None:
+        pytest.skip(NO_BROWSER)
     expect.set_options(timeout=PATIENCE_MS)
-    with playwright.sync_playwright() as driver:
-        yield driver.chromium.launch(executable_path=path, args=OFFLINE, timeout=PATIENCE_MS)
+    with running_browser() as running:
+        yield running
 
 
 @contextlib.contextmanager

@@ -48,7 +48,7 @@ def results_of(paths: Iterable[str], *, may_lack: bool = False) -> Iterator[Name
     for text in paths:
         name, path = _split_name(text)
         files, model = _files(path, "results")
-        results = [(job, _read_result(url)) for job, url in files]
+        results = [(job, read_result(url)) for job, url in files]
         wanted = [(job, result) for job, result in results if model in ("", result["model"]["name"])]
         if not results and may_lack:
             print(f"left out, there are no results yet: {path}", file=sys.stderr)
@@ -67,12 +67,13 @@ def ranked_models(run: str) -> dict[str, Mapping[str, Any]]:
     config, models = ranking.job.config, {}
     for name in config.get("columns", ()):
         jobs = [ranking.job.inputs[key].partition(".")[0] for key in config["models"][name]]
-        urls = [url for job in jobs for url in _port_files(folders[job], "results").values()]
-        models[name] = scorecard.joined([_read_result(url) for url in urls])
+        urls = [url for job in jobs for url in port_files(folders[job], "results").values()]
+        models[name] = scorecard.joined([read_result(url) for url in urls])
     return models
 
 
-def _read_result(url: str) -> Mapping[str, Any]:
+def read_result(url: str) -> Mapping[str, Any]:
+    """Return the content of a ``results.json``; raises FormatError for any other file."""
     try:
         result: Mapping[str, Any] = storage.read_json(url)
         is_known = result["format"] == "tokenmill.results"
@@ -150,7 +151,7 @@ def _files(path: str, port: str) -> tuple[Sequence[tuple[str, str]], str]:
     top, rest = path.rstrip("/"), ""
     while not storage.exists(storage.join(top, "run.json")):
         if storage.exists(storage.join(top, "job.yaml")):
-            return [("", url) for url in _port_files(JobFolder(storage.absolute(top)), port).values()], rest
+            return [("", url) for url in port_files(JobFolder(storage.absolute(top)), port).values()], rest
         if storage.list_files(top) or "/" not in top:
             files = [("", file.url) for file in storage.list_files(path)]
             if not files:
@@ -164,13 +165,13 @@ def _files(path: str, port: str) -> tuple[Sequence[tuple[str, str]], str]:
         folders, rest = {job: folders[job]}, model
     by_digest: dict[str, tuple[str, str]] = {}
     for name, folder in folders.items():
-        for digest, url in _port_files(folder, port).items():
+        for digest, url in port_files(folder, port).items():
             by_digest.setdefault(digest, (name, url))  # merging a single part duplicates its file
     several = len({name for name, _ in by_digest.values()}) > 1
     return [(name if several else "", url) for name, url in by_digest.values()], rest
 
 
-def _port_files(folder: JobFolder, port: str) -> dict[str, str]:
+def port_files(folder: JobFolder, port: str) -> dict[str, str]:
     """URL of every file of a port, by its digest."""
     manifest = folder.manifest()
     if manifest is None:  # partial results of an evaluation during training

@@ -33,6 +33,7 @@ COMMANDS = {
     "fetch": "copy a remote input into a folder, for nodes without internet",
     "status": "show the progress of a run; --watch",
     "alerts": "list restarts, stalls and other events of a run; --send",
+    "ui": "show runs in a browser: live curves, logs, scores, comparisons",
     "logs": "print the logs of attempts",
     "attach": "follow the log of a running attempt; --shell",
     "resume": "continue a run, and try failed shards again",

@@ -29,7 +29,9 @@ def ui(
     ] = None,
     allow_module: Annotated[
         list[str] | None,
-        typer.Option("--allow-module", help="A module of custom layers, for the loss of samples. Repeatable."),
+        typer.Option(
+            "--allow-module", help="A module of custom layers, for the loss of samples. Repeatable."
+        ),
     ] = None,
     *,
     output: Output,

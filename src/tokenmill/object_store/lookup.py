@@ -11,7 +11,9 @@ import functools
 import os
 import time
 from collections.abc import Callable
-from typing import TypeVar
+from typing import BinaryIO, TypeVar
+
+from tokenmill.object_store import confinement
 
 __all__ = ["exists", "list_folder", "modified_at", "read_file", "refresh", "retried", "server_time"]
 
@@ -22,6 +24,8 @@ _CLOCK_SECONDS = 600.0
 """Time for which a measurement of a server's clock is used."""
 _MAX_SKEW_SECONDS = 600.0
 """Allowance for the clock of a server that cannot be measured."""
+_USUAL_SKEW_SECONDS = 60.0
+"""The same for a process that only shows runs, and so does no harm if it takes a live one for dead."""
 _clocks: dict[str, tuple[float, float]] = {}
 """Folder -> its server's time and this process's monotonic time, at the last measurement."""
 
@@ -99,8 +103,15 @@ def read_file(path: str) -> bytes:
 
 
 def _read_once(path: str) -> bytes:
-    with open(path, "rb") as file:
+    with open_file(path) as file:
         return file.read()
+
+
+def open_file(path: str) -> BinaryIO:
+    """Open a file for reading, if this process may."""
+    file = open(path, "rb")  # noqa: SIM115 - the caller closes it
+    confinement.check_opened(file)
+    return file
 
 
 def list_folder(folder: str) -> list[str]:
@@ -122,6 +133,8 @@ def modified_at(path: str) -> float:
 
 def server_time(folder: str) -> float:
     """The time by the clock that stamps a folder's files; a lower bound if no file can be made there."""
+    if confinement.is_confined():  # it makes no file, not even for a moment
+        return time.time() - _USUAL_SKEW_SECONDS
     stamp, measured = _clocks.get(folder, (0.0, float("-inf")))
     if time.monotonic() - measured > _CLOCK_SECONDS:
         probe = os.path.join(folder, f".clock.{os.urandom(6).hex()}.partial")

@@ -71,7 +71,11 @@ class ChartSource:
 def _remarks(label: str, series: dict[str, Any], options: SeriesOptions) -> list[str]:
     remarks = list(series["problems"])
     if series["is_behind"]:
-        remarks.append(f"{label} is still being read; these are its first {series['num_rows']:,} logged steps.")
+        remarks.append(
+            f"{label} is still being read; these are its first {series['num_rows']:,} logged steps."
+        )
     if count := series["num_unplaced"]:
-        remarks.append(f"{label} has not recorded the {options.axis} of {count:,} steps; choose the axis step.")
+        remarks.append(
+            f"{label} has not recorded the {options.axis} of {count:,} steps; choose the axis step."
+        )
     return remarks

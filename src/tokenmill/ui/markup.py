@@ -19,7 +19,8 @@ class Html(str):
 
 def join(*parts: object) -> Html:
     """Return the parts after each other."""
-    return Html("".join(part if isinstance(part, Html) else escape(str(part)) for part in parts))
+    text = "".join(part if isinstance(part, Html) else escape(str(part)) for part in parts)
+    return Html(text.encode(errors="replace").decode())  # a lone surrogate could not be sent
 
 
 def tag(selector: str, /, *children: object, **attributes: object) -> Html:

@@ -74,7 +74,10 @@ def build_series(curves: Curves, options: SeriesOptions) -> dict[str, Any]:
         if chart.is_main or options.has_all_metrics:
             line = _build_line(x, curves.column(chart.metric), steps, options)
             if chart.metric in ("loss", "gradient_norm"):
-                line["spikes"] = spikes | {"y": curves.spikes(chart.metric)}
+                line["spikes"] = {
+                    name: values[(options.start <= spikes["x"]) & (spikes["x"] <= options.end)]
+                    for name, values in (spikes | {"y": curves.spikes(chart.metric)}).items()
+                }
             lines[chart.metric] = line
     marks = curves.marks()
     places = np.interp([mark.step for mark in marks], steps[is_placed], x[is_placed])
@@ -85,7 +88,9 @@ def build_series(curves: Curves, options: SeriesOptions) -> dict[str, Any]:
     return series | {"lines": lines, "marks": placed}
 
 
-def _build_line(x: NDArray[Any], y: NDArray[Any], steps: NDArray[Any], options: SeriesOptions) -> dict[str, Any]:
+def _build_line(
+    x: NDArray[Any], y: NDArray[Any], steps: NDArray[Any], options: SeriesOptions
+) -> dict[str, Any]:
     is_measured = np.isfinite(y) & np.isfinite(x)
     if not is_measured.all():
         x, y, steps = (values[is_measured] for values in (x, y, steps))

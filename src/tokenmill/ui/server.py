@@ -38,7 +38,9 @@ def serve_runs(
         MissingExtraError: a package is missing.
     """
     app = make_app(folders, token, allowed_modules)
-    config = uvicorn.Config(app, log_level="error", ws="none", proxy_headers=False, timeout_graceful_shutdown=2)
+    config = uvicorn.Config(
+        app, log_level="error", ws="none", proxy_headers=False, timeout_graceful_shutdown=2
+    )
     with _listen(port) as listener, confined_to(folders), contextlib.suppress(KeyboardInterrupt):
         on_ready(listener.getsockname()[1])
         uvicorn.Server(config).run([listener])

@@ -35,7 +35,7 @@ class TrainingChoice:
 
 
 def choose_trainings(runs: Sequence[OpenRun], query: Query) -> TrainingChoice:
-    """Return the trainings of the query's ``job``; by default of one that all runs have, a running one first."""
+    """Return the trainings of the query's ``job``; by default of one that all runs have."""
     found = [(run, job) for run in runs for job in run.now.jobs if has_curves(run, job)]
     if not found:
         return TrainingChoice(origins=(), origin="", trainings=())
@@ -48,10 +48,14 @@ def choose_trainings(runs: Sequence[OpenRun], query: Query) -> TrainingChoice:
     chosen = [(run, job) for run, job in found if origin in (ALL_JOBS, run.now.origin(job))]
     needs_job = len(runs) == 1 or len({job for _, job in chosen}) > 1
     trainings = [
-        ShownTraining(run=run, job=job, label=label_of(run.name if runs[1:] else "", job if needs_job else ""))
+        ShownTraining(
+            run=run, job=job, label=label_of(run.name if runs[1:] else "", job if needs_job else "")
+        )
         for run, job in chosen
     ]
-    return TrainingChoice(origins=[*origins, ALL_JOBS] if origins[1:] else (), origin=origin, trainings=trainings)
+    return TrainingChoice(
+        origins=[*origins, ALL_JOBS] if origins[1:] else (), origin=origin, trainings=trainings
+    )
 
 
 def label_of(*names: str) -> str:

@@ -4,6 +4,8 @@ A training of an earlier release has no curve files. Its curves come from its lo
 or the parts of that file which its checkpoints have.
 """
 
+import contextlib
+import json
 import math
 import time
 from collections.abc import Iterator, Sequence
@@ -121,5 +123,7 @@ class CurveReader:
         try:
             return orjson.loads(line)
         except orjson.JSONDecodeError:
+            with contextlib.suppress(ValueError):  # Python writes NaN, which orjson refuses
+                return json.loads(line)
             self.problems[url] = f"The curves lack steps, since some lines are not JSON: {url}"
             return None

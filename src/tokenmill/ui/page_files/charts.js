@@ -117,16 +117,18 @@ function buildLayout(address, axis) {
 }
 
 function listen(plot) {
+  // Without the job, a shared address would show another training once the next one has begun.
+  const { job } = plot.closest("#charts").dataset;
   plot.on("plotly_relayout", (change) => {
     if (!("xaxis.range[0]" in change || "xaxis.range[1]" in change)) return;
     const { isLog, unit } = plot.axis;
     const [from, to] = plot.layout.xaxis.range.map((end) => Number(((isLog ? 10 ** end : end) * unit).toPrecision(9)));
-    changeAddress({ from, to });
+    changeAddress({ job, from, to });
   });
   plot.on("plotly_click", ({ points: [point], event }) => {
     clearTimeout(clickTimer);
     if (event.detail > 1) return;
-    clickTimer = setTimeout(() => changeAddress({ ...point.customdata, loss: "", page: "" }), DOUBLE_CLICK_MS);
+    clickTimer = setTimeout(() => changeAddress({ job, ...point.customdata, loss: "", page: "" }), DOUBLE_CLICK_MS);
   });
   plot.on("plotly_doubleclick", () => {
     setTimeout(() => clearTimeout(clickTimer)); // Plotly reports the second click after this event

@@ -79,7 +79,7 @@ async function update(address, signal, tags) {
   if (answer) {
     tags.view = answer.tag;
     document.title = `${answer.title} · tokenmill`;
-    const place = pick(address, ["run", "view", "job", "task", "shard", "attempt", "rank"]);
+    const place = pick(address, ["run", "view", "task", "shard", "attempt", "rank"]);
     if (place !== shownPlace) view.replaceChildren();
     shownPlace = place;
     showParts(answer.parts);

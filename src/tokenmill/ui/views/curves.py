@@ -27,7 +27,12 @@ def render(runs: Sequence[OpenRun], query: Query) -> list[Html]:
         parts = [
             _legend(choice, query),
             _controls(),
-            tag("section", tag("div", id="chart-notes"), tag("div", id="charts"), note(_HELP)),
+            tag(
+                "section",
+                tag("div", id="chart-notes"),
+                tag("div", id="charts", data_job=choice.origin),
+                note(_HELP),
+            ),
             tag("div", id="samples"),
         ]
     if len(runs) > 1 or len(choice.trainings) > 1:
@@ -78,4 +83,6 @@ def _progress(training: ShownTraining) -> Html:
     if view.training is None:
         return join(failure)
     values = asdict(view.training)
+    if view.status.state == "complete":  # its view is kept, so the age would stand still
+        values["checkpoint_age_seconds"] = None
     return join(note(f"{training.job}: {progress_label(values)}; {goodput_label(values)}"), failure)

@@ -40,7 +40,9 @@ def render(run: OpenRun, query: Query) -> list[Html]:
     model = by_name[query.choice("model", by_name)]
     entries = model.entries
     task = query.choice("task", entries)
-    metrics = [(name, show(each)) for name, each in entries[task]["metrics"].items() if each["value"] is not None]
+    metrics = [
+        (name, show(each)) for name, each in entries[task]["metrics"].items() if each["value"] is not None
+    ]
     listed = tag("details", tag("summary", "All metrics"), table(["metric", "value"], metrics))
     summary = section(f"{task}: {_score_text(entries[task])}", note(f"{model.name}, job {job}"), listed)
     if members := entries[task].get("members"):
@@ -111,7 +113,9 @@ def _render_item(record: Mapping[str, Any], entry: Mapping[str, Any]) -> Html:
     heading = tag("h4", record["id"], " ", pill(verdict) if verdict else "")
     if record["kind"] == "text":
         bits = -record["logprob"] / math.log(2) / max(1, record["num_bytes"])
-        return tag("article.item", heading, note(f"{record['num_tokens']:,} tokens, {bits:.3f} bits per byte"))
+        return tag(
+            "article.item", heading, note(f"{record['num_tokens']:,} tokens, {bits:.3f} bits per byte")
+        )
     prompt = str(record["prompt"])
     beginning = tag("details", tag("summary", "Its beginning"), tag("blockquote", prompt[:-_MAX_PROMPT]))
     answers = _choices(record, _normalisation(entry)) if record["kind"] == "choice" else _answers(record)
@@ -123,16 +127,21 @@ def _choices(record: Mapping[str, Any], normalisation: str) -> Html:
     scores = choice_scores(record)
     values = scores.normalised(normalisation)
     chosen = values.index(max(values)) if values[1:] or scores.is_greedy else None
-    rows = (
-        [text, f"{value:.4g}", "right" if index in scores.right else "", "chosen" if index == chosen else ""]
-        for index, (text, value) in enumerate(zip(record["choices"], values, strict=True))
-    )
-    return table(["choice", f"log-probability, {normalisation.replace('_', ' ')}", "", ""], rows)
+    rows = []
+    for index, (text, value) in enumerate(zip(record["choices"], values, strict=True)):
+        right = pill("right") if index in scores.right else ""
+        rows.append([f"{value:.4g}", join(text, " ", right, " ", pill("chosen") if index == chosen else "")])
+    return table([f"log-probability, {normalisation.replace('_', ' ')}", "choice"], rows, "answers")
 
 
 def _answers(record: Mapping[str, Any]) -> Html:
     labels = {"answers": "expected", "written": "generated", "extracted": "extracted", "remarks": "remark"}
     labels |= {} if "written" in record else {"responses": "response"}
-    rows = [(label, tag("blockquote", each)) for key, label in labels.items() for each in record.get(key, ()) if each]
+    rows = [
+        (label, tag("blockquote", each))
+        for key, label in labels.items()
+        for each in record.get(key, ())
+        if each
+    ]
     rows += [(name, join(value)) for name, value in record.get("scores", {}).items()]
     return tag("dl.facts", *(join(tag("dt", label), tag("dd", value)) for label, value in rows))

@@ -45,7 +45,9 @@ def render(run: OpenRun, query: Query) -> list[Html]:
     pages = {"shards": base.address(), "figures, outputs and options": base.address(part="report")}
     if query.text("part"):
         report = run.report()
-        drawn = [Html(job_html(each, report["run"]["reported"])) for each in report["jobs"] if each["name"] == job]
+        drawn = [
+            Html(job_html(each, report["run"]["reported"])) for each in report["jobs"] if each["name"] == job
+        ]
         return [*parts, choices(pages, "figures, outputs and options"), *drawn]
     return [*parts, choices(pages, "shards"), _explanation(run, job, job), _shard_table(run, job, query)]
 
@@ -58,7 +60,8 @@ def _job_table(views: Sequence[JobView], query: Query) -> Html:
             _progress(view),
             rate_label(view),
             tasks_label(view),
-            view.words[:_MAX_MESSAGE] or ", ".join(f"{name} {units.si(n)}" for name, n in view.counters.items()),
+            view.words[:_MAX_MESSAGE]
+            or ", ".join(f"{name} {units.si(n)}" for name, n in view.counters.items()),
         ]
         for view in views
     ]
@@ -106,9 +109,13 @@ def _shard_table(run: OpenRun, job: str, query: Query) -> Html:
     counts = Counter(states)
     labels = {"all": "all"} | {state: f"{counts[state]:,} {state}" for state in _SHARD_STATES}
     only = query.choice("only", labels)
-    offered = {labels[each]: query.address(only=each, page="") for each in labels if counts[each] or each == "all"}
+    offered = {
+        labels[each]: query.address(only=each, page="") for each in labels if counts[each] or each == "all"
+    }
     shards = [shard for shard, state in enumerate(states) if only in ("all", state)]
-    shown, pages = paginate(sorted(shards, key=lambda each: _SHARD_STATES.index(states[each])), query, _PAGE_SIZE)
+    shown, pages = paginate(
+        sorted(shards, key=lambda each: _SHARD_STATES.index(states[each])), query, _PAGE_SIZE
+    )
     rows = [
         [
             link(shard, query.only("run").address(view="jobs", job=job, shard=shard)),

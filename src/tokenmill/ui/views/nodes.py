@@ -46,7 +46,10 @@ def render(run: OpenRun, query: Query) -> list[Html]:
             nodes[event.details["host"]].remarks["straggler"] = f"{units.moment(event.time)}: {event.text}"
     for exclusion in read_exclusions(run.url):
         nodes[exclusion.node].remarks["excluded"] = exclusion.reason
-    names = sorted(nodes, key=lambda name: (not nodes[name].remarks, -nodes[name].num_failed, -nodes[name].slowdown, name))
+    names = sorted(
+        nodes,
+        key=lambda name: (not nodes[name].remarks, -nodes[name].num_failed, -nodes[name].slowdown, name),
+    )
     shown, pages = paginate(names, query, _PAGE_SIZE)
     columns = ["node", "running", "done", "failed", "time of a shard", ""]
     remark = note("The counts are attempts, one for each rank. The time is relative to the job's median.")

@@ -57,7 +57,7 @@ def time_left(run: RunSummary) -> str:
     """Return a run's ETA; empty if it is unknown."""
     if run.left_seconds is None:
         return ""
-    return ("at least " if run.is_lower_bound else "") + units.duration(run.left_seconds)
+    return ("at least " if run.is_lower_bound else "") + units.rough_duration(run.left_seconds)
 
 
 def cost(run: RunSummary) -> str:

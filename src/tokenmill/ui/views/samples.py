@@ -35,10 +35,14 @@ def render_samples(catalog: RunCatalog, query: Query, allowed_modules: Sequence[
     words += [f"--first-sample={query.count('sample')}"] if query.text("sample") else []
     words += ["--loss"] if query.count("loss") else []
     words += [f"--allow-module={module}" for module in allowed_modules]
-    found = _run_command(words, [f"--limit={_PAGE_SIZE + 1}", f"--offset={page * _PAGE_SIZE}"], catalog.folders)
+    found = _run_command(
+        words, [f"--limit={_PAGE_SIZE + 1}", f"--offset={page * _PAGE_SIZE}"], catalog.folders
+    )
     samples = training.run.redactor.value(found["steps"][0]["samples"])
     buttons = [
-        "" if query.count("loss") else tag("a.button", "Compute each one's loss", href=query.address(loss=1, page="")),
+        ""
+        if query.count("loss")
+        else tag("a.button", "Compute each one's loss", href=query.address(loss=1, page="")),
         link("Close", query.address(step="", of="", sample="", loss="", page="")),
     ]
     pages = [

@@ -1,0 +1,131 @@
+"""Curve files: their bytes, the steps that count after restarts and rollbacks, and their downsampling."""
+
+import math
+import struct
+from pathlib import Path
+
+import ledgers
+import numpy as np
+import pytest
+
+from tokenmill import storage
+from tokenmill.errors import StorageError, VersionError
+from tokenmill.executors.gangs.curve_files import CurveWriter, RowKind, list_curve_files
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.operations.curves.downsampling import choose_points, moving_average
+from tokenmill.operations.curves.reading import CurveReader
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return ledgers.make_run(tmp_path, {"train": 1}, {})["train"]
+
+
+def train(writer, first, last, loss=1.0):
+    for step in range(first, last + 1):
+        writer.add(RowKind.STEP, step, {"loss": loss})
+    writer.write()
+    return writer
+
+
+def test_the_bytes_of_version_1(folder):
+    writer = CurveWriter(folder.url, "a", 0)
+    values = {"time": 5.5, "consumed_tokens": 2**45 + 1, "first_sample": 8, "loss": 2.5, "mfu": "unknown"}
+    writer.add(RowKind.STEP, 2, values | {"gradient_norm": math.nan, "seq_len": 64})
+    writer.write()
+    header, _, rows = Path(folder.at("curves/00000-a-000000.rows")).read_bytes().partition(b"\n")
+    assert header == b'{"format": 1, "metrics": ["gradient_norm", "loss"]}'
+    start, step = struct.iter_unpack("<4di2f", rows)
+    assert (start[0], start[4]) == (0, 1)
+    assert step == (2, 5.5, 2**45 + 1, 8, 0, math.inf, 2.5)
+
+
+def test_every_step_counts_once_after_a_restart_and_a_rollback(folder):
+    reader = CurveReader(folder)
+    cut_off = train(CurveWriter(folder.url, "z", 0), 1, 4, loss=1.0)
+    cut_off.add(RowKind.CHECKPOINT, 2, {})
+    cut_off.write()
+    assert len(reader.poll().column("step")) == 4
+    second = train(CurveWriter(folder.url, "a", 2), 3, 4, loss=2.0)
+    train(cut_off, 5, 9, loss=1.0)  # its node has come back
+    train(second, 5, 5, loss=9.0).add(RowKind.ROLLBACK, 3, {})
+    train(second, 4, 5, loss=3.0)
+    for curves in (reader.poll(), CurveReader(folder).poll()):
+        assert curves.column("step").tolist() == [1, 2, 3, 4, 5]
+        assert curves.column("loss").tolist() == [1, 1, 2, 3, 3]
+        assert (curves.spikes("step").tolist(), curves.spikes("loss").tolist()) == ([5], [9])
+        assert [(mark.kind, mark.step) for mark in curves.marks()] == [
+            ("checkpoint", 2),
+            ("restart", 2),
+            ("rollback", 3),
+        ]
+
+
+def test_a_poll_reads_only_new_rows_also_on_s3(s3_base, monkeypatch):
+    writer = train(CurveWriter(s3_base, "a", 0), 1, 5000)
+    reader = CurveReader(JobFolder(s3_base))
+    first = reader.poll()
+    sizes = []
+    read_range = storage.read_range
+    monkeypatch.setattr(storage, "read_bytes", None)
+    monkeypatch.setattr(
+        storage, "read_range", lambda *args: sizes.append(found := read_range(*args)) or found
+    )
+    assert reader.poll() is first
+    train(writer, 5001, 5002)
+    assert reader.poll().column("step").tolist() == list(range(1, 5003))
+    assert [len(each.data) for each in sizes] == [1, 1 + 2 * 40]
+
+
+def test_rows_outlive_an_outage_of_the_storage(folder, monkeypatch):
+    def refuse(*_, **__):
+        raise StorageError("away")
+
+    writer = train(CurveWriter(folder.url, "a", 0), 1, 2)
+    with monkeypatch.context() as patch:
+        patch.setattr(storage, "write_atomic", refuse)
+        with pytest.raises(StorageError):
+            train(writer, 3, 4)
+    train(writer, 5, 5)
+    assert CurveReader(folder).poll().column("step").tolist() == [1, 2, 3, 4, 5]
+
+
+def test_logged_steps_replace_a_file_that_a_crash_has_emptied(folder):
+    train(CurveWriter(folder.url, "a", 0), 1, 4)
+    [url] = list_curve_files(folder.url)
+    Path(url).write_bytes(b"")
+    train(CurveWriter(folder.url, "b", 4, [{"step": 2, "loss": 7.0}, {"step": 4, "loss": 6.0}]), 5, 5)
+    reader = CurveReader(folder)
+    assert reader.poll().column("loss").tolist() == [7, 6, 1]
+    assert "damaged" in reader.problems[url]
+    Path(url).write_bytes(b'{"format": 2}\n')
+    with pytest.raises(VersionError, match="later release"):
+        CurveReader(folder).poll()
+
+
+def test_an_earlier_releases_steps_are_read_in_parts(folder):
+    files = {
+        2: b'{"step": 1, "loss": 4, "samples": [{"reward": NaN}]}\n{"step": 2, "loss": null}\n',
+        999999: b'{"step": 2, "loss": 9}\n{"step": 3, "loss": 2}\nrubbish\n',
+        1000000: b'{"step": 4, "heldout_loss": 5, "usual_heldout_loss": 3}\n',
+    }
+    for step, data in files.items():
+        ledgers.write(folder, f"progress/metrics/{step:06d}.jsonl", data)
+    reader = CurveReader(folder)
+    assert (reader.poll(max_seconds=-1).num_rows, reader.is_behind) == (2, True)
+    curves = reader.poll()
+    np.testing.assert_equal(curves.column("loss"), [4, np.nan, 2, np.nan])
+    assert (curves.column("heldout_loss")[-1], len(reader.problems), reader.is_behind) == (3, 1, False)
+
+
+@pytest.mark.parametrize("place", [0, 1, 61_803, 100_001, 100_002])
+def test_a_spike_of_one_step_survives(place):
+    values = np.random.default_rng(0).normal(size=100_003)
+    values[place] = 9
+    chosen = choose_points(values, 100)
+    assert place in chosen
+    assert len(chosen) <= 202
+
+
+def test_a_huge_value_spoils_only_the_means_around_it():
+    assert moving_average(np.array([1e30, 1, 2, 3, 4]), np.array([2, 3]), 3).tolist() == [2, 3]

@@ -1,0 +1,202 @@
+"""``tokenmill ui`` in Chromium, on a desktop and a phone, light and dark."""
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+from urllib.parse import parse_qs, urlencode
+
+import pytest
+from entries import SUPPORT
+from lib.browser import DRAWN, NO_BROWSER, PATIENCE_MS, find_browser, read_traces, running_browser, running_ui
+from lib.runs import wait_until
+from playwright.sync_api import expect
+
+import tokenmill
+
+SCREENS = ["1280 light", "400 dark", "1280 dark", "400 light"]
+on_every_screen = pytest.mark.parametrize("screen", SCREENS)
+
+
+@pytest.fixture(scope="module")
+def browser():
+    if find_browser() is None:
+        pytest.skip(NO_BROWSER)
+    expect.set_options(timeout=PATIENCE_MS)
+    with running_browser() as running:
+        yield running
+
+
+@contextlib.contextmanager
+def visit(browser, address, screen="1280 light", **query):
+    """A page, which must raise no error, ask no other host and run no script of a document."""
+    width, scheme = screen.split()
+    with browser.new_context(viewport={"width": int(width), "height": 800}, color_scheme=scheme) as context:
+        context.set_default_timeout(PATIENCE_MS)
+        page = context.new_page()
+        problems = []
+        origin = address.partition("?")[0]
+        page.on("pageerror", problems.append)
+        page.on("request", lambda sent: sent.url.startswith(origin) or problems.append(sent.url))
+        page.on("console", lambda line: "Security Policy" in line.text and problems.append(line.text))
+        page.goto(f"{address}#{urlencode(query, doseq=True)}")
+        yield page
+        assert not problems
+        assert page.evaluate("window.ran") is None
+
+
+def settle(page):
+    """Wait until the view is drawn; it must have no error, and fit the screen."""
+    page.wait_for_selector(DRAWN, state="attached")
+    assert page.locator("#problem").is_hidden(), page.inner_text("#problem")
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+def losses(run, job="train"):
+    return pytest.approx([row["loss"] for row in tokenmill.open_run(run).metrics(job)], rel=1e-6)
+
+
+def place_of_step(page, step):
+    point = page.locator('figure[data-metric="loss"] .xy .trace').first.locator(".point").nth(step - 1)
+    point.scroll_into_view_if_needed()
+    box = point.bounding_box()
+    return box["x"] + box["width"] / 2, box["y"] + box["height"] / 2
+
+
+@on_every_screen
+@pytest.mark.slow_except("400 dark")
+def test_a_running_trainings_curve_and_log_grow_without_a_reload(browser, runs, tmp_path, screen):
+    def allow(num_steps):
+        for step in range(num_steps + 1):
+            (tmp_path / str(step)).touch()
+
+    callbacks = json.dumps([{"kind": "paced_callback.Paced", "folder": str(tmp_path)}])
+    command = [sys.executable, "-m", "tokenmill.cli", "run", runs.parent / "recipe.yaml", "--quiet"]
+    command += [
+        "--run-dir",
+        tmp_path / "live",
+        "--executor=local",
+        f"--set=jobs.train.config.callbacks={callbacks}",
+    ]
+    allow(10)
+    with subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(SUPPORT)}) as training:
+        try:
+            assert wait_until(lambda: any(tmp_path.glob("live/jobs/*/curves/*.rows")), 600)
+            with (
+                running_ui(tmp_path / "live") as (address, _),
+                visit(browser, address, screen, run="live") as page,
+                visit(browser, address, screen, run="live", view="logs", job="train") as log,
+            ):
+                points = page.locator('figure[data-metric="loss"] .xy .trace .point')
+                expect(points).to_have_count(10)
+                expect(page.locator("h1 .pill")).to_have_text("running")
+                expect(log.locator("#log")).to_contain_text("step 10/30")
+                page.evaluate("window.isSamePage = true")
+                allow(20)
+                expect(points).to_have_count(20)
+                expect(log.locator("#log")).to_contain_text("step 20/30")
+                assert log.inner_text("#log").count("step 10/30") == 1
+                assert page.evaluate("window.isSamePage")
+                settle(page)
+        finally:
+            training.kill()
+
+
+@on_every_screen
+@pytest.mark.slow_except("1280 light")
+def test_two_runs_are_found_and_compared(browser, address, runs, odd_name, screen):
+    with visit(browser, address, screen) as page:
+        settle(page)
+        assert "token" not in page.url
+        names = page.locator(".runs td b")
+        expect(names).to_have_text(["team/sweep", odd_name, "first"])
+        page.fill("[name=search]", "COMPLETE fir")
+        expect(names).to_have_text(["first"])
+        page.get_by_label("compare first").check()
+        page.fill("[name=search]", "img")
+        expect(names).to_have_text([odd_name])
+        page.get_by_role("checkbox").check()
+        page.get_by_text("Compare 2 runs").click()
+        key = "jobs.train.config.schedule.peak_learning_rate"
+        expect(page.locator(".options td")).to_have_text([key, "0.01", "0.001"])
+        settle(page)
+        assert [trace["y"] for trace in read_traces(page, "loss")] == [
+            losses(runs / "first"),
+            losses(runs / odd_name),
+        ]
+        assert page.inner_text(".scores").count("±") == 4
+        page.mouse.move(*place_of_step(page, 25))
+        expect(page.locator(".hovertext")).to_contain_text("firststep 25")
+        page.evaluate(
+            "Plotly.Fx.hover(document.querySelector('.js-plotly-plot'), [{curveNumber: 1, pointNumber: 3}])"
+        )
+        expect(page.locator(".hovertext")).to_contain_text(odd_name)
+        is_dark = (
+            page.evaluate("getComputedStyle(document.querySelector('.main-svg')).backgroundColor")
+            != "rgb(255, 255, 255)"
+        )
+        assert is_dark == screen.endswith("dark")
+
+
+@on_every_screen
+@pytest.mark.slow_except("400 light")
+def test_a_click_on_the_curve_shows_documents_as_text(browser, address, script, screen):
+    with visit(browser, address, screen, run="first") as page:
+        settle(page)
+        page.mouse.move(*place_of_step(page, 15))
+        expect(page.locator(".hovertext")).to_contain_text("step 15")
+        page.mouse.click(*place_of_step(page, 15))
+        expect(page.locator("#samples :is(h2, pre)")).to_be_visible()
+        assert "Samples of step 15 of train" in page.inner_text("#samples")
+        assert page.locator("#samples h3").count() == 4
+        assert script in "".join(page.locator("#samples blockquote").all_inner_texts())
+        assert page.locator("#samples h4").first.inner_text().endswith(script)
+        assert page.locator("main script").count() == 0
+        settle(page)
+
+
+@on_every_screen
+@pytest.mark.slow_except("1280 dark")
+def test_a_shared_address_wants_the_token_and_leads_nowhere_else(browser, address, script, screen):
+    origin, _, token = address.partition("?token=")
+    with visit(browser, origin, screen, run="first", view="scores") as page:
+        expect(page.locator("h1")).to_have_text("This page needs a token")
+        assert page.request.get(f"{origin}api/view").status == 401
+        page.get_by_label("token").fill(token)
+        page.get_by_role("button").click()
+        page.locator(".scores a[href*=quiz]").click()
+        expect(page.locator(".item blockquote").first).to_contain_text(script)
+        for tab in ("Results", "Data", "Jobs", "Nodes", "Logs", "Scheduler"):
+            page.locator(".tabs").get_by_text(tab).click()
+            expect(page.locator(".tabs [aria-current]")).to_have_text(tab)
+            settle(page)
+        page.goto(f"{origin}#run=../..")
+        expect(page.locator("#problem")).to_contain_text("there is no run of this name")
+        expect(page.locator("#view")).to_be_empty()
+
+
+def test_zoom_axes_and_smoothing_are_in_the_address(browser, address):
+    def query():
+        return {name: value for name, [value] in parse_qs(page.url.partition("#")[2]).items()}
+
+    with visit(browser, address, run="first", x="tokens", logy=1, smooth=10) as page:
+        settle(page)
+        raw, smooth, checkpoints = read_traces(page, "loss")
+        assert smooth["y"][5] == pytest.approx(sum(raw["y"][4:7]) / 3)
+        assert checkpoints["x"] == [step * 4 * 32 for step in (10, 20, 30)]
+        assert page.evaluate("document.querySelector('.js-plotly-plot').layout.yaxis.type") == "log"
+        start, end = place_of_step(page, 10), place_of_step(page, 20)
+        page.mouse.move(start[0] - 5, start[1])
+        page.mouse.down()
+        page.mouse.move(end[0] + 5, end[1], steps=5)
+        page.mouse.up()
+        expect(page.locator("#zoom-out")).to_be_visible()
+        settle(page)
+        assert 9 * 128 < float(query()["from"]) < 10 * 128
+        assert read_traces(page, "gradient_norm")[0]["x"] == [128 * step for step in range(9, 22)]
+        page.select_option("[name=x]", "step")
+        expect(page.locator("#zoom-out")).to_be_hidden()
+        settle(page)
+        assert query()["x"] == "step"
+        assert read_traces(page, "heldout_loss")[0]["x"] == [10, 20, 30]

@@ -1,0 +1,190 @@
+"""The server of ``tokenmill ui``: whom it admits, what it reads, and what its views say."""
+
+import contextlib
+import html
+import json
+import re
+import shutil
+import socket
+from pathlib import Path
+
+import httpx
+import ledgers
+import pytest
+from lib.served_app import served_app
+from typer.testing import CliRunner
+
+import tokenmill
+from tokenmill import storage
+from tokenmill.cli import app
+from tokenmill.executors.events import Event, record_event
+from tokenmill.executors.nodes.exclusions import Exclusion, exclude_node
+from tokenmill.object_store.confinement import confined_to
+from tokenmill.ui.app import make_app
+
+VIEWS = ("curves", "results", "scores", "items", "data", "jobs", "nodes", "logs", "scheduler")
+
+
+@contextlib.contextmanager
+def serving(*folders):
+    """Yield a function that sends a request with the token."""
+    names = [str(folder) for folder in folders]
+    with (
+        confined_to(names),
+        served_app(make_app(names, "key")) as url,
+        httpx.Client(base_url=url, trust_env=False, timeout=600, verify=False) as client,
+    ):
+        yield lambda route, **query: client.get(f"/api/{route}", params=query | {"token": "key"})
+
+
+def words(response):
+    """The text of a view."""
+    assert response.status_code == 200, response.text
+    return " ".join(html.unescape(re.sub("<[^>]*>", " ", "".join(response.json()["parts"]))).split())
+
+
+def test_only_requests_with_the_token_for_the_loopback_are_answered(address):
+    origin, _, token = address.partition("?token=")
+
+    def status(path, method="GET", **headers):
+        return httpx.request(
+            method, origin + path, headers=headers, trust_env=False, verify=False, timeout=600
+        ).status_code
+
+    for path in ("", "page.js", "api/view", "api/log?run=first", "api/view?token=é", f"?token={token[:-1]}"):
+        assert status(path) == 401
+    path = f"api/view?token={token}"
+    assert status(path) == status(path, host="localhost:9000") == 200
+    assert status(path, host="pages.example") == status(path, host="localhost.pages.example") == 403
+    assert status(path, **{"sec-fetch-site": "same-site"}) == 403
+    assert status(path, "POST") == 405
+    for path in ("first/run.json", "%2e%2e/app.py", "/etc/passwd", "docs"):
+        assert status(f"{path}?token={token}") == 404
+
+
+def test_links_and_records_that_lead_outside_are_refused(runs, copy, tmp_path):
+    private = tmp_path / "served-private"
+    private.write_text("my key\n")
+    [log] = copy.glob("jobs/train-*/logs/*")
+    log.unlink()
+    log.symlink_to(private)
+    (copy.parent / "linked").symlink_to(runs / "first")
+    record = json.loads((copy / "run.json").read_text())
+    for row in record["jobs"]:
+        row["folder"] = f"../linked/{row['folder']}"
+    (copy.parent / "forged").mkdir()
+    (copy.parent / "forged/run.json").write_text(json.dumps(record))
+    with serving(copy.parent) as get:
+        assert get("log", run="first", job="train").status_code == 403
+        assert get("view", run="forged").status_code == 403
+        for name in ("linked", "../served/first", str(runs / "first")):
+            assert get("view", run=name).status_code == 404
+        # The copy's training has read the tokens of the original.
+        assert "outside the folders that are served" in get("samples", run="first", step=1).text
+
+
+def test_no_view_changes_a_folder(copy):
+    def stamps():
+        return {path: path.lstat().st_mtime_ns for path in (copy, *copy.rglob("*"))}
+
+    # The age of a driver on another host is usually measured by making a file.
+    driver = {"host": "elsewhere", "pid": 1, "started": 0, "machine": "other:1", "epoch": 1}
+    (copy / "driver.json").write_text(json.dumps(driver))
+    next(copy.glob("jobs/train-*/manifest.json")).unlink()
+    before = stamps()
+    with serving(copy) as get:
+        assert "first" in words(get("view"))
+        for view in VIEWS:
+            words(get("view", run="first", view=view))
+        words(get("view", run="first", view="jobs", job="train"))
+        assert get("charts", run="first").status_code == 200
+    assert stamps() == before
+
+
+def test_a_sweep_shows_its_members_side_by_side(runs):
+    with serving(runs) as get:
+        assert len(get("charts", run="team/sweep").json()["trainings"]) == 2
+        assert "peak_learning_rate 0.01 0.001 Scores" in words(get("view", run="team/sweep"))
+        assert re.search(r"first .*<img", words(get("view", sort="loss")))
+        assert re.search(r"<img.* first ", words(get("view", sort="-loss")))
+
+
+def test_the_right_items_are_as_many_as_the_score_says(runs):
+    [path] = tokenmill.open_run(runs / "first").outputs("evaluate", "results")
+    score = json.loads(Path(path).read_text())["tasks"]["quiz"]["metrics"]["accuracy_per_character"]["value"]
+    with serving(runs) as get:
+        wrong = words(get("view", run="first", view="items", task="quiz", only="wrong", page=1))
+    assert re.search(rf"26 to \d+ of {round(60 * (1 - score))}\b", wrong)
+
+
+def test_a_run_without_curve_files_has_the_same_curves(runs, copy):
+    shutil.rmtree(next(copy.glob("jobs/*/curves")))
+    shutil.rmtree(next(copy.glob("jobs/*/status")))
+    with serving(runs, copy.parent) as get:
+        both = ["runs/first", "served/first"]
+        new, old = get("charts", run=both, all=1).json()["trainings"]
+        [remark] = get("charts", run=both, x="time").json()["notes"]
+    assert old["lines"] == new["lines"]
+    assert remark.startswith("served/first has not recorded the time of 30 steps")
+
+
+def test_runs_on_s3(copy, s3_base):
+    for path in copy.rglob("*"):
+        if path.is_file() and not path.is_symlink():
+            storage.write_atomic(f"{s3_base}/first/{path.relative_to(copy)}", path.read_bytes())
+    with serving(s3_base) as get:
+        assert "first small complete" in words(get("view"))
+        assert "26 to 50 of 60" in words(get("view", run="first", view="items", task="quiz", page=1))
+        assert len(get("charts", run="first").json()["trainings"][0]["lines"]["loss"]["y"]) == 30
+        log = get("log", run="first", job="train").json()
+        assert "step 30/30" in log["text"]
+        assert get("log", run="first", job="train", offset=log["offset"]).json()["text"] == ""
+
+
+def test_failed_shards_and_bad_nodes_come_first(tmp_path, script):
+    folder = ledgers.make_run(tmp_path, {"extract": 20}, {})["extract"]
+    folder.ensure_plan()
+    ledgers.launch(folder, "one")
+    for shard in range(15):
+        host, seconds = ("slow", 30.0) if shard < 5 else ("good", 10.0)
+        ledgers.attempt(folder, shard, f"one-{shard}", "done", host=host, seconds=seconds)
+        ledgers.commit(folder, shard, f"one-{shard}")
+    ledgers.attempt(folder, 17, "one-17", "error", host="broken", error=script)
+    folder.quarantine(17, script)
+    ledgers.write(folder, "logs/00017.one-17.log", b"a long log\n" * 30_000 + b"\xff the end")
+    exclude_node(str(tmp_path), Exclusion(node="broken", reason="it always fails"))
+    record_event(str(tmp_path), Event(kind="straggler", text="rank 3 is late", details={"host": "slow"}))
+    with serving(tmp_path) as get:
+        job = words(get("view", run=tmp_path.name, view="jobs", job="extract"))
+        nodes = words(get("view", run=tmp_path.name, view="nodes"))
+        log = get("log", run=tmp_path.name, shard=17).json()["text"]
+    assert "1 failed 15 done 4 waiting" in job
+    assert f"error 17 failed 1 broken 10 s one-17 {script} 0 done" in job
+    assert re.search(r"broken 0 0 1 excluded it always fails slow 0 5 0 3.00 × straggler .* good 0 10", nodes)
+    assert log.startswith("[130,009 bytes are left out here")
+    assert log.endswith("a long log\n\ufffd the end")
+
+
+def test_a_bad_address_and_a_damaged_run_are_named(copy):
+    (copy.parent / "damaged").mkdir()
+    (copy.parent / "damaged/run.json").write_text("{")
+    with serving(copy.parent) as get:
+        assert re.search("first small complete .* damaged unreadable .* not JSON", words(get("view")))
+        for name, value in {
+            "x": "epoch",
+            "smooth": "99",
+            "from": "nan",
+            "job": "trian",
+            "logx": "-1",
+        }.items():
+            answer = get("charts", run="first", **{name: value})
+            assert (answer.status_code, value in answer.text) == (400, True)
+
+
+@pytest.mark.parametrize(
+    ("folder", "message"), [("missing", "no such folder"), (".", "--port 0 takes a free")]
+)
+def test_the_command_names_a_missing_folder_and_a_used_port(tmp_path, folder, message):
+    with socket.create_server(("127.0.0.1", 0)) as used:
+        result = CliRunner().invoke(app, ["ui", str(tmp_path / folder), f"--port={used.getsockname()[1]}"])
+    assert (result.exit_code, message in result.output) == (1, True)
