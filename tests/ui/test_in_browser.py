@@ -88,7 +88,7 @@ def test_a_running_trainings_curve_and_log_grow_without_a_reload(browser, runs, 
                 visit(browser, address, screen, run="live") as page,
                 visit(browser, address, screen, run="live", view="logs", job="train") as log,
             ):
-                points = page.locator('figure[data-metric="loss"] .xy .trace .point')
+                points = page.locator('figure[data-metric="loss"] .xy .trace').first.locator(".point")
                 expect(points).to_have_count(10)
                 expect(page.locator("h1 .pill")).to_have_text("running")
                 expect(log.locator("#log")).to_contain_text("step 10/30")

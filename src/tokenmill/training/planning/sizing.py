@@ -96,6 +96,15 @@ def sized_unless_begun(config: TrainerConfig, task: Task) -> TrainerConfig:
     return config
 
 
+def sized_options(url: str, options: Mapping[str, Any], num_ranks: int) -> dict[str, Any]:
+    """Return a training's recorded options with the values that a file ``size.json`` has filled in."""
+    own = {name: value for name, value in options.items() if hasattr(_DEFAULTS, name)}
+    config = build(TrainerConfig, own, url)
+    whole = _with_size(config, storage.read_json(url), num_ranks, url)
+    unsized = plain(config)
+    return {**options, **{name: value for name, value in plain(whole).items() if value != unsized.get(name)}}
+
+
 def contests_defaults(url: str, options: Mapping[str, Any], num_ranks: int) -> bool:
     """Return whether a file ``size.json`` would replace one of the explicit defaults among these options."""
     config = build(TrainerConfig, options, url)

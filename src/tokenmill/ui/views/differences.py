@@ -4,6 +4,9 @@ import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
+from tokenmill.errors import TokenmillError
+from tokenmill.training.planning.sizing import INPUT as SIZE_INPUT
+from tokenmill.training.planning.sizing import sized_options
 from tokenmill.ui.markup import Html, note, section, table, tag
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.trainings import ShownTraining
@@ -11,7 +14,7 @@ from tokenmill.ui.trainings import ShownTraining
 __all__: list[str] = []
 
 _MAX_CHARACTERS = 200
-_JOB_KEYS = ("entry", "config", "resources", "sharding")
+_JOB_KEYS = ("entry", "resources", "sharding")
 
 
 def render_differences(runs: Sequence[OpenRun], trainings: Sequence[ShownTraining]) -> Html:
@@ -46,7 +49,7 @@ def _read_options(run: OpenRun, jobs: Collection[str]) -> dict[str, dict[str, st
     groups = {"inputs": {name: ", ".join(urls) for name, urls in recipe["inputs"].items()}}
     for job in recipe["jobs"]:
         if job["name"] in jobs:
-            values = {key: job[key] for key in _JOB_KEYS if key in job}
+            values = {key: job[key] for key in _JOB_KEYS if key in job} | {"config": _read_config(run, job)}
             sources = {name: source.partition(".") for name, source in job["inputs"].items()}
             values["inputs"] = {
                 name: now.origin(parent) + dot + port for name, (parent, dot, port) in sources.items()
@@ -54,6 +57,23 @@ def _read_options(run: OpenRun, jobs: Collection[str]) -> dict[str, dict[str, st
             groups[f"jobs.{now.origin(job['name'])}"] = dict(_flatten(values))
     redacted: dict[str, dict[str, str]] = run.redactor.value(groups)
     return redacted
+
+
+def _read_config(run: OpenRun, job: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a job's options, with those that an earlier job has chosen for a training."""
+    config: Mapping[str, Any] = job["config"]
+    status = run.now.jobs[job["name"]].status
+    if SIZE_INPUT not in job["inputs"] or "schedule" not in config or status.num_shards is None:
+        return config
+
+    def read_sized() -> Mapping[str, Any]:
+        try:
+            urls = list(run.now.folder(job["name"]).planned_files(SIZE_INPUT))
+            return sized_options(urls[0], config, job["resources"]["tasks"]) if urls else config
+        except TokenmillError as error:
+            return {**config, SIZE_INPUT: f"its choices for {status.folder} are not shown: {error.what}"}
+
+    return run.remember(("sized", job["name"]), status.folder, read_sized)
 
 
 def _flatten(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
