@@ -18,7 +18,8 @@ def choose_attempt(run: OpenRun, query: Query) -> tuple[str, dict[str, Any] | No
     """Return the job and the record that a query names; by default the newest attempt's rank 0."""
     jobs = run.now.jobs
     order = {"running": 0, "failed": 1, "stopped": 2, "cancelled": 2, "complete": 3}
-    by_interest = sorted(list(jobs)[::-1], key=lambda name: order.get(jobs[name].status.state, len(order)))
+    last_first = reversed(list(jobs))
+    by_interest = sorted(last_first, key=lambda name: order.get(jobs[name].status.state, len(order)))
     job = query.choice("job", by_interest)
     records = run.attempts(job)
     for name in ("shard", "attempt", "rank"):
