@@ -122,6 +122,7 @@ def _complete_shard(folder: JobFolder, shard: int) -> None:
     counters = {"read/documents": 1000, "language/documents_in": 1000, "language/documents_out": 400}
     folder.commit(record | {"outputs": outputs, "counters": counters, "figures": []})
     folder.write_attempt(record)
+    folder.folding.after_shard(shard)
 
 
 def _write_steps(folder: JobFolder, num_steps: int) -> None:
