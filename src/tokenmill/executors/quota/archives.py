@@ -26,6 +26,8 @@ TASKS = "tasks"
 _FOLDER, _ENDING = "folded", ".zip"
 _MAX_BYTES = 64_000_000
 """Bytes of files after which another archive begins; one is held in memory."""
+_MAX_KEPT_BYTES = 150_000
+"""Enough for the records of the hundred shards that a task folds at once."""
 
 
 class Archives:
@@ -108,6 +110,19 @@ def members(url: str, is_wanted: Callable[[str], bool]) -> list[tuple[str, bytes
     """
     with _opened(url) as archive:
         return [(path, archive.read(path)) for path in archive.namelist() if is_wanted(path)]
+
+
+@functools.lru_cache(maxsize=256)
+def kept_members(url: str, prefix: str) -> list[tuple[str, bytes]] | None:
+    """As ``members``, for the paths with a prefix; None if they are too large to be kept in memory.
+
+    Status, report and explanation of a job each need all of its records, and an archive never changes.
+    """
+    with _opened(url) as archive:
+        wanted = [info for info in archive.infolist() if info.filename.startswith(prefix)]
+        if sum(info.file_size for info in wanted) > _MAX_KEPT_BYTES:
+            return None
+        return [(info.filename, archive.read(info)) for info in wanted]
 
 
 def read_file(url: str) -> bytes | None:

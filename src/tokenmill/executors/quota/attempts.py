@@ -7,7 +7,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import StorageError
-from tokenmill.executors.quota.archives import Archives, members, read_present
+from tokenmill.executors.quota.archives import Archives, kept_members, members, read_present
 from tokenmill.executors.quota.layout import PER_GROUP, FileLayout, group_name, number_of
 
 __all__ = ["AttemptFiles"]
@@ -118,8 +118,10 @@ class AttemptFiles:
             yield path, self._parse(path, data)
         keys = self._archives.groups() if group is None else [group_name(group)]
         for url in (url for key in keys for url in self._archives.urls(key) if url not in exhausted):
-            files = members(url, lambda path: path.startswith(_RECORDS) and is_wanted(path))
-            records = {path: self._parse(path, data) for path, data in files}
+            files = kept_members(url, _RECORDS) if group is None and not only_top else None
+            if files is None:
+                files = members(url, lambda path: path.startswith(_RECORDS) and is_wanted(path))
+            records = {path: self._parse(path, data) for path, data in files if is_wanted(path)}
             yield from ((path, record) for path, record in records.items() if path not in found)
             found.update(records)
             if all(record["outcome"] != "running" for record in records.values()):
