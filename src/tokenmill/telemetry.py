@@ -16,11 +16,22 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
-__all__ = ["STATUS_SECONDS", "Counters", "NoTracker", "Number", "Report", "Throttle", "Tracker"]
+__all__ = [
+    "STATUS_SECONDS",
+    "Counters",
+    "NoTracker",
+    "Number",
+    "ProgressMeter",
+    "Report",
+    "Throttle",
+    "Tracker",
+]
 
 Number = int | float
 STATUS_SECONDS = 5.0
 """Pause between two reports of a task's progress, each of which is a write to the run's storage."""
+_FIRST_REPORT_SECONDS = 2.0
+"""Work that ends sooner reports no progress, so that short shards cost no write."""
 
 
 class Counters:
@@ -150,6 +161,56 @@ class Throttle:
     def restart(self) -> None:
         """Begin the pause. Call it after the report, or a slow storage would leave no time for work."""
         self._due = self._clock() + self._seconds
+
+
+class ProgressMeter:
+    """Reports the progress of some work every few seconds, with an ETA from its mean speed.
+
+    Args:
+        report: gets the text, the seconds left and the share that is done; None for what is unknown.
+        done: work that earlier attempts have done, which says nothing about the speed.
+        clock: must be monotonic.
+
+    >>> meter = ProgressMeter(print, done=10, clock=iter([0.0, 1.0, 4.0, 4.0, 4.0]).__next__)
+    >>> meter.update("15 of 100 rows", 15, 100)
+    >>> meter.update("30 of 100 rows", 30, 100)
+    30 of 100 rows 14.0 0.3
+    """
+
+    def __init__(
+        self,
+        report: Callable[[str, float | None, float | None], None],
+        done: float = 0,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._report = report
+        self._done_before = done
+        self._clock = clock
+        self._began = clock()
+        self._due = self._began + _FIRST_REPORT_SECONDS
+        self._has_reported = False
+
+    def is_due(self) -> bool:
+        """Return whether ``update`` would report; a hot loop asks before it formats a text."""
+        return self._clock() >= self._due
+
+    def update(self, text: str, done: float = 0, total: float = 0) -> None:
+        """Report a line if one is due; ``done`` and ``total`` have any one unit, and give the ETA."""
+        if not self.is_due():
+            return
+        if self._done_before < done < total:
+            seconds_each = (self._clock() - self._began) / (done - self._done_before)
+            self._report(text, (total - done) * seconds_each, done / total)
+        else:
+            self._report(text, None, None)
+        self._has_reported = True
+        self._due = self._clock() + STATUS_SECONDS
+
+    def finish(self, text: str) -> None:
+        """Replace the last line, if there was one, so that its ETA does not remain during later work."""
+        if self._has_reported:
+            self._report(text, None, None)
+            self._has_reported = False
 
 
 class Tracker(Protocol):

@@ -31,7 +31,7 @@ COMMANDS = {
     "plan": "show what would be done; nothing is written or submitted",
     "run": "run a recipe, or continue a run",
     "fetch": "copy a remote input into a folder, for nodes without internet",
-    "status": "show the progress of a run; --watch",
+    "status": "show the progress of a run, or list the runs in folders; --watch",
     "alerts": "list restarts, stalls and other events of a run; --send",
     "logs": "print the logs of attempts",
     "attach": "follow the log of a running attempt; --shell",

@@ -1,19 +1,28 @@
 """``tokenmill status``. It is called often, so it imports little."""
 
 import contextlib
+import shlex
+import sys
 import time
+from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Annotated, Any
 
 import typer
 
+from tokenmill import storage
 from tokenmill.api.prometheus import PrometheusOption, write_metrics
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import Output, command
+from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.run_state import driver_of
+from tokenmill.html.units import printable
 from tokenmill.operations.controller_status import controller_label, find_controller
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import state_of_run
 from tokenmill.operations.progress import progress
+from tokenmill.operations.runs.listing import MAX_DEPTH, RunSummary, RunWatch, find_runs, poll_all
+from tokenmill.operations.runs.remaining import RunEta, estimate_run
+from tokenmill.operations.runs.table import live_runs, print_runs, run_label
 from tokenmill.operations.sweep import print_sweep, summarise_sweep
 from tokenmill.operations.tables import print_events, print_trainings, print_views
 from tokenmill.operations.training_labels import collect_events
@@ -22,21 +31,77 @@ from tokenmill.operations.watch import JobView, Watcher, plain
 __all__: list[str] = []
 
 _WATCH_SECONDS = 2.0
+_LIST_SECONDS = 10.0
+"""Pause between two polls of a list, each of which searches the folders and may ask SLURM."""
 _NUM_EVENTS = 5
 
 
 @command
 def status(
-    run_dir: RunArgument,
+    run_dir: Annotated[str, typer.Argument(help="Folder of a run, or a folder with runs below it.")],
     watch: Annotated[
         bool,
         typer.Option("--watch", help="Refresh until nothing runs any more; Ctrl-C ends only the display."),
     ] = False,
     prometheus: PrometheusOption = "",
     *,
+    folders: Annotated[list[str] | None, typer.Argument(help="More runs, or folders with runs.")] = None,
     output: Output,
 ) -> None:
-    """Show progress, usage, goodput and recent events; ``--quiet`` prints one word for the whole run."""
+    """Show a run's progress, usage, goodput and events, or list runs; ``--quiet`` prints their states."""
+    if not folders and storage.exists(storage.join(storage.absolute(run_dir), "run.json")):
+        _show_run(run_dir, prometheus, output, watch=watch)
+        return
+    given = [run_dir, *(folders or ())]
+    watches = {url: RunWatch(url) for url in _find_or_refuse(given)}
+    if prometheus:
+        raise ConfigError(
+            "metrics are written for one run at a time",
+            where="--prometheus",
+            got="a list of runs",
+            fix=shlex.join(["tokenmill", "status", next(iter(watches)), "--prometheus", prometheus]),
+        )
+    summaries = _poll_runs(watches)
+    if watch:
+        with contextlib.suppress(KeyboardInterrupt), live_runs(silent=output.quiet or output.json) as show:
+            while any(summary.is_active for summary in summaries):
+                show(summaries)
+                time.sleep(_LIST_SECONDS)
+                urls = find_runs(given, on_error=lambda problem: None)  # the first search has warned
+                watches = {url: watches.get(url) or RunWatch(url) for url in urls}
+                summaries = _poll_runs(watches)
+    states = "\n".join(f"{summary.state}\t{run_label(summary)}" for summary in summaries)
+    output.show({"runs": [asdict(each) for each in summaries]}, lambda: print_runs(summaries), quiet=states)
+
+
+def _find_or_refuse(folders: Sequence[str]) -> list[str]:
+    """Return the runs below folders; warn of each folder without one, and raise if there is none at all."""
+    urls = find_runs(folders, on_error=_warn)
+    if not urls:
+        raise InputError(
+            "no run in this folder" if len(folders) == 1 else "no run in these folders",
+            where=", ".join(folders),
+            expected=f"run.json, there or up to {MAX_DEPTH} levels below",
+            fix="check the path, or start one with tokenmill run RECIPE --run-dir FOLDER; "
+            "`tokenmill recipes` lists the recipes",
+        )
+    for folder in folders:
+        is_listed = any(f"{url}/".startswith(storage.join(storage.absolute(folder), "")) for url in urls)
+        if not is_listed and not find_runs([folder], on_error=lambda problem: None):  # by another path
+            _warn(f"no run in {folder}")
+    return urls
+
+
+def _warn(text: str) -> None:
+    print(f"warning: {printable(text)}", file=sys.stderr)
+
+
+def _poll_runs(watches: dict[str, RunWatch]) -> list[RunSummary]:
+    """Return the summaries with the newest run last, where a long list leaves it on the screen."""
+    return sorted(poll_all(list(watches.values())), key=lambda summary: summary.created)
+
+
+def _show_run(run_dir: str, prometheus: str, output: Output, *, watch: bool) -> None:
     watcher = Watcher(run_dir)
     views = watcher.poll()
     if watch:
@@ -49,10 +114,13 @@ def status(
     state = state_of_run(run_dir, states, driven=driven)
     controller = None if state == "complete" else find_controller(watcher.queue)
     usage = asdict(total([view.usage for view in views]))
+    eta = estimate_run(views) if state == "running" else RunEta()
     value: dict[str, Any] = {
         "run": run_dir,
         "state": state,
         "controller": asdict(controller) if controller else None,
+        "left_seconds": eta.left_seconds,
+        "is_lower_bound": eta.is_lower_bound,
         "usage": usage,
         "jobs": [plain(view) for view in views],
     }
@@ -63,6 +131,8 @@ def status(
 
     def text() -> None:
         print_views(views)
+        if eta.label:
+            print(f"whole run: {eta.label}")
         if controller:
             print(f"controller: {controller_label(controller)}")
         print_trainings(views)

@@ -45,7 +45,9 @@ def verify(
             "unreadable files may be intact, so --repair leaves them: check permissions and storage. "
             "To have one made again, remove it and repair"
         )
-    messages.append(f"{result.num_files} files, {units.size(result.num_bytes)}, {found}{released}")
+    messages.append(
+        f"{units.counted(result.num_files, 'file')}, {units.size(result.num_bytes)}, {found}{released}"
+    )
     value = {"run": run_dir, **asdict(result), "withdrawn": withdrawn}
     output.show(value, lambda: print(*messages, sep="\n"), quiet="\n".join(lines))
     if num_unreadable or (damages and not repair):

@@ -6,7 +6,7 @@ The folder is then an input with the same names and bytes, and so with the same 
 import glob
 import hashlib
 import os
-import shutil
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from tokenmill import storage
@@ -14,6 +14,7 @@ from tokenmill.data.readers import open_piece
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.html.units import size
 
 __all__ = ["FetchConfig", "run"]
 
@@ -36,11 +37,18 @@ def run(config: FetchConfig, task: Task) -> None:
         StorageError: a copy could not be written.
     """
     rows = []
+    meter = task.progress_meter()
+    total_bytes = sum(piece.num_bytes for piece in task.inputs("source"))
+
+    def report(copied_bytes: int) -> None:
+        done = task.counters.values.get("bytes", 0) + copied_bytes
+        meter.update(f"{size(done)} of {size(total_bytes)} copied", done, total_bytes)
+
     for piece in task.inputs("source"):
         if piece.end - piece.start < piece.num_bytes:
             fix = "--set jobs.JOB.sharding.split_files=false"
             raise ConfigError("only whole files are fetched", where=f"job {task.job.name}", fix=fix)
-        num_bytes, digest = _copy(piece, str(storage.local_path(config.folder)), task.attempt)
+        num_bytes, digest = _copy(piece, str(storage.local_path(config.folder)), task.attempt, report)
         rows.append({"name": piece.name, "bytes": num_bytes, "sha256": digest})
         task.counters.add("files", 1)
         task.counters.add("bytes", num_bytes)
@@ -48,8 +56,8 @@ def run(config: FetchConfig, task: Task) -> None:
         file.write(b"".join(map(storage.dump_json, rows)))
 
 
-def _copy(piece: Piece, folder: str, attempt: str) -> tuple[int, str]:
-    """Copy a file; returns its size and its SHA-256."""
+def _copy(piece: Piece, folder: str, attempt: str, report: Callable[[int], None]) -> tuple[int, str]:
+    """Copy a file, and ``report`` the bytes so far; returns its size and its SHA-256."""
     if any(part.startswith(".") for part in piece.name.split("/")):
         raise InputError(
             "a file would be hidden in the folder, or outside it",
@@ -61,7 +69,9 @@ def _copy(piece: Piece, folder: str, attempt: str) -> tuple[int, str]:
     stem = f"{os.path.dirname(target)}/.{hashlib.sha256(os.fsencode(piece.name)).hexdigest()[:16]}"
     partial = f"{stem}.{attempt}.partial"
     with open_piece(piece) as (source, _), storage.create(partial) as copy:
-        shutil.copyfileobj(source, copy, 1 << 20)
+        while block := source.read(1 << 20):
+            copy.write(block)
+            report(copy.num_bytes)
     try:
         os.replace(partial, target)
     except FileNotFoundError:  # another attempt was first, and has removed it

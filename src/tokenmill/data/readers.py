@@ -18,7 +18,7 @@ import io
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import BinaryIO, get_args
+from typing import BinaryIO, Literal, get_args
 
 import numpy as np
 import orjson
@@ -32,6 +32,7 @@ from tokenmill.data.formats.csv import read_csv
 from tokenmill.data.formats.html import read_html
 from tokenmill.data.formats.jsonl import read_jsonl
 from tokenmill.data.formats.pdf import pdf_worker, read_pdf
+from tokenmill.data.formats.progress import ReadProgress
 from tokenmill.data.formats.reading import Account, Format, ReadContext, ReaderConfig
 from tokenmill.data.formats.text import read_text
 from tokenmill.data.formats.warc import read_warc
@@ -120,6 +121,7 @@ def read_documents(
 def _read_pieces(
     pieces: Iterable[Piece], config: ReaderConfig, account: Account, worker: Worker
 ) -> Iterator[Document]:
+    progress = account.progress
     for planned in pieces:
         if config.format == "auto" and paths.is_description(planned.url):
             if planned.start == 0:
@@ -129,9 +131,11 @@ def _read_pieces(
         read = _READERS[config.format if config.format != "auto" else format_of(planned.url)]
         with open_piece(planned) as (file, piece), account.reading(piece):
             if piece.start < piece.end or planned.start == 0:
-                yield from read(
-                    file, ReadContext(piece=piece, config=config, account=account, pdf_worker=worker)
-                )
+                context = ReadContext(piece=piece, config=config, account=account, pdf_worker=worker)
+                documents = read(file, context)
+                yield from progress.follow(documents, planned, file) if progress else documents
+    if progress:
+        progress.finish()
 
 
 @contextlib.contextmanager
@@ -230,9 +234,18 @@ def _check_dataset(piece: Piece) -> None:
         )
 
 
-def account_of(task: Task) -> Account:
-    """An account that logs the first broken records and PDF files without text, and counts all."""
-    return Account(on_broken=_logger(task, "broken"), on_passed_over=_logger(task, "passed over"))
+def account_of(task: Task, *, progress: Literal["eta", "count", "none"] = "eta") -> Account:
+    """An account that logs the first broken records and PDF files without text, and counts all.
+
+    Args:
+        task: the attempt that reads.
+        progress: ``eta`` if the entry works as it reads, ``count`` if its main work follows, and ``none`` if
+            it reports its progress itself, as every gang does.
+    """
+    account = Account(on_broken=_logger(task, "broken"), on_passed_over=_logger(task, "passed over"))
+    if progress != "none" and task.job.layout != "gang":
+        account.progress = ReadProgress(task, with_eta=progress == "eta")
+    return account
 
 
 def _logger(task: Task, label: str) -> Callable[[str, str], None]:

@@ -176,8 +176,11 @@ def run_train(config: TrainTokenizerConfig, task: Task) -> None:
         byte_fallback=config.byte_fallback,
     )
     texts = _Sample(task, config, config.max_text_bytes, is_counted=True)
+    meter = task.progress_meter()
 
     def check() -> None:
+        # The library does not report its merges, so there is no ETA.
+        meter.update(f"learning {options.vocab_size:,} ids from {texts.num_bytes / 1e6:,.1f} MB of text")
         if task.stop_requested():
             raise TaskStopped
 
@@ -226,7 +229,7 @@ class _Sample:
         self.num_bytes, self.num_documents = 0, 0
 
     def __iter__(self) -> Iterator[Document]:
-        account = account_of(self._task)
+        account = account_of(self._task, progress="none")
         unfinished: list[tuple[list[Piece], int]] = []
         parts = _spread(self._task.inputs(self._config.documents_input), self._max_bytes)
         for number, part in enumerate(parts, 1):
@@ -235,7 +238,9 @@ class _Sample:
                 unfinished.append((part, self.num_documents - before))
         for part, num_taken in unfinished:
             if self.num_bytes < self._max_bytes:
-                rest = itertools.islice(self._chosen(part, account_of(self._task)), num_taken, None)
+                rest = itertools.islice(
+                    self._chosen(part, account_of(self._task, progress="none")), num_taken, None
+                )
                 yield from self._take(rest, self._max_bytes)
         if self._is_counted and not unfinished:
             count_broken(self._task, account)

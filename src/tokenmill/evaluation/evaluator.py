@@ -205,9 +205,11 @@ def _evaluate_local(
     """Records of this rank's share of the questions; the attempt can stop between chunks."""
     records: list[Record] = []
     size = _CHUNK * backend.team.num_replicas
+    progress = _Progress(task, backend, questions, num_known)
     for start in range(0, len(questions), size):
         for record in backend.ask(backend.team.share(questions[start : start + size])):
             records.append(record)
+            progress.add(record)
             if backend.team.is_leader:
                 journal.add(record)
         num_answered = min(start + size, len(questions))
@@ -215,6 +217,31 @@ def _evaluate_local(
         if backend.team.any_rank(task.stop_requested()) and num_answered < len(questions):
             raise TaskStopped
     return records
+
+
+class _Progress:
+    """Reports answers as they come. The ETA is by the size of questions, since the longest are asked first."""
+
+    def __init__(
+        self, task: Task, backend: ModelBackend, questions: Sequence[Question], num_known: int
+    ) -> None:
+        self._sizes = {
+            (one.task, one.id): backend.estimate_size(one) for one in backend.team.share(questions)
+        }
+        self._num_replicas = backend.team.num_replicas
+        self._num_answered = num_known
+        self._num_questions = num_known + len(questions)
+        self._done = num_known * sum(self._sizes.values()) / max(1, len(questions))
+        self._total = self._done + sum(self._sizes.values())
+        self._meter = task.progress_meter(self._done)
+        task.log.info("answering %d of %d questions", len(questions), self._num_questions)
+
+    def add(self, record: Record) -> None:
+        """Count an answer of this replica; the others are taken to be as far."""
+        self._done += self._sizes[record["task"], record["id"]]
+        self._num_answered = min(self._num_questions, self._num_answered + self._num_replicas)
+        text = f"{self._num_answered:,} of {self._num_questions:,} answered, now {record['task']}"
+        self._meter.update(text, self._done, self._total)
 
 
 def update_counters(records: Sequence[Record], task: Task) -> None:

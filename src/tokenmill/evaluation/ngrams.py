@@ -91,6 +91,12 @@ def run(config: NgramConfig, task: Task) -> None:
         losses["the trained model"] = last["heldout_loss"]
     rows = [[name, f"{loss:.2f}"] for name, loss in sorted(losses.items(), key=lambda item: -item[1])]
     task.report.table("Held-out loss beside n-gram models", columns=["model", "nats per token"], rows=rows)
+    if losses.get("the trained model", 0.0) > losses.get("bigram", np.inf):
+        verdict = (
+            "The model predicts held-out text worse than a table of token pairs does. Train it longer, "
+            "or on more text if its held-out loss has begun to rise."
+        )
+        task.report.note(f"Warnings of {task.job.name}", verdict, kind="warning")
     with task.output("baseline/baseline.json") as file:
         values = {"nats_per_token": losses, "counted_tokens": len(counted), "heldout_tokens": len(labels)}
         file.write(storage.dump_json(values, indent=1))

@@ -69,6 +69,7 @@ def run(config: EvaluateConfig, task: Task) -> None:
         InputError: there is nothing to evaluate, or an item is invalid.
         TaskStopped: a stop was requested; finished records are kept.
     """
+    task.log.info("loading the questions and the model")
     from tokenmill.evaluation.evaluator import evaluate_shard  # imports torch, which would slow down plans
 
     header, records = evaluate_shard(config, task)

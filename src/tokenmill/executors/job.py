@@ -32,7 +32,7 @@ from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.executors.planning.sweep import Sweep
 from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.quota.layout import output_subfolder, reference_to
-from tokenmill.telemetry import Counters, Report
+from tokenmill.telemetry import Counters, ProgressMeter, Report
 from tokenmill.values import check_range
 
 __all__ = [
@@ -52,6 +52,7 @@ __all__ = [
     "cpu_seconds",
 ]
 
+_MAX_REPORTING_SHARDS = 32
 Layout = Literal["array", "gang"]
 
 
@@ -518,13 +519,26 @@ class Task:
             }
         )
 
-    def tell(self, text: str, *, left_seconds: float | None = None) -> None:
-        """Report one line of progress and the estimated time left; in a gang only rank 0's is shown."""
+    def tell(self, text: str, *, left_seconds: float | None = None, share: float | None = None) -> None:
+        """Report a line of progress, the time left and the share that is done; of a gang rank 0's is shown."""
         self.signs += 1
         if self.rank == 0:
             value = {"shard": self.shard.index, "text": self.redact(text), "left_seconds": left_seconds}
+            value |= {} if share is None else {"share": share}
             with contextlib.suppress(StorageError):  # a line of progress is not worth the work since a save
                 storage.write_atomic(storage.join(self.job_url, "now.json"), storage.dump_json(value))
+
+    def progress_meter(self, done: float = 0) -> ProgressMeter:
+        """Return a meter for work that begins now, of which earlier attempts have ``done`` some."""
+        # All shards write to one file, so of many only some report.
+        is_reporting = self.shard.index % -(-self.num_shards // _MAX_REPORTING_SHARDS) == 0
+        prefix = f"shard {self.shard.index}: " if self.num_shards > 1 else ""
+
+        def report(text: str, left_seconds: float | None, share: float | None) -> None:
+            if is_reporting:
+                self.tell(prefix + text, left_seconds=left_seconds, share=share)
+
+        return ProgressMeter(report, done)
 
     def alert(self, kind: EventKind, text: str, *, key: str = "", **details: Any) -> None:
         """Log a warning and record it as an event, which the run's notification targets receive.

@@ -73,6 +73,8 @@ i.key { background: var(--line) } i.bad { background: var(--bad) }
 .bars th { width: 38%; overflow-wrap: anywhere }
 .figures { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(100%, 440px), 1fr));
   gap: 18px }
+.outputs { margin: 12px 0 0 } .outputs code { color: var(--ink) } .training + .training { margin-top: 22px }
+.training .figures { grid-template-columns: repeat(auto-fill, minmax(min(100%, 440px), 1fr)) }
 figure { margin: 0; min-width: 0 } figure.wide { grid-column: 1 / -1 } figcaption { font-weight: 600;
   margin-bottom: 6px; font-size: 14px }
 .samples { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(100%, 420px), 1fr)) }

@@ -35,9 +35,12 @@ def write(config: GenerateConfig, task: Task) -> None:
             stop_ids=tokenizer.special.stop_ids,
             is_over=stop_condition(tokenizer, config.stops),
         )
-        outputs = dict(
-            engine.texts(prompts, limits=limits, sampling=config.sampling, num_samples=config.num_samples)
-        )
+        outputs = {}
+        meter = task.progress_meter()
+        texts = engine.texts(prompts, limits=limits, sampling=config.sampling, num_samples=config.num_samples)
+        for offset, samples in texts:
+            outputs[offset] = samples
+            meter.update(f"{len(outputs):,} of {len(prompts):,} prompts", len(outputs), len(prompts))
     lines = [
         {
             "prompt": config.prompts[index],

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-__all__ = ["blocks_of"]
+__all__ = ["blocks_of", "remaining_shares"]
 
 _MAX_REASONS = 8
 
@@ -42,6 +42,30 @@ def funnel_of(jobs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
             }
         )
     return rows
+
+
+def remaining_shares(
+    funnel: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]]
+) -> list[tuple[float, float]]:
+    """Return the share of the original documents that remains before and after each block of a funnel.
+
+    It is the product of the shares that the blocks on the way have kept. So splitting or copying documents
+    changes nothing, and each source of a run begins with all of its own.
+    """
+    blocks = {row["name"]: row.get("blocks", ()) for row in funnel}
+    ends: dict[str, tuple[float, float]] = {}  # job -> its documents, and the share that they are
+    shares = []
+    for job in jobs:
+        read = dict.fromkeys(source.partition(".")[0] for source in job.get("inputs", {}).values())
+        sources = [ends[name] for name in read if name in ends and ends[name][1]]
+        original = sum(count / share for count, share in sources)
+        remaining = sum(count for count, _ in sources) / original if original else 1.0
+        for block in blocks.get(job["name"], ()):
+            kept = min(1.0, block["documents"] / max(1, block["documents_in"]))
+            shares.append((remaining if block["documents_in"] else 0.0, remaining * kept))
+            remaining *= kept
+            ends[job["name"]] = (block["documents"], remaining)
+    return shares
 
 
 def reading_of(jobs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:

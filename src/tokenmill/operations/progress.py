@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 from tokenmill.executors.run_state import JobStatus
-from tokenmill.html.units import size
+from tokenmill.html.units import counted, size
 from tokenmill.operations.job_labels import rate_label, shards_done, state_label, tasks_label, time_left_label
+from tokenmill.operations.runs.remaining import estimate_run
 from tokenmill.operations.verify import Verification
 from tokenmill.operations.watch import JobView
 
@@ -17,6 +18,8 @@ __all__ = ["Display", "progress", "verify_progress"]
 
 _MESSAGE_SECONDS, _MESSAGE_SHARE = 10.0, 0.02
 """Time between two messages of a job: these seconds, or this share of its run time if that is longer."""
+_RUN_SECONDS = 30.0
+"""The same for the remaining time of the whole run."""
 _VERIFY_SECONDS = 10.0
 """Time between two progress lines of ``verify``."""
 
@@ -71,7 +74,7 @@ def verify_progress(*, silent: bool = False) -> Callable[[Verification], None]:
         if not silent and time.monotonic() - printed_at >= _VERIFY_SECONDS:
             printed_at = time.monotonic()
             damaged = f"{len(result.damages)} damaged"
-            _print(f"verify: {result.num_files} files, {size(result.num_bytes)}, {damaged}")
+            _print(f"verify: {counted(result.num_files, 'file')}, {size(result.num_bytes)}, {damaged}")
 
     return show
 
@@ -104,11 +107,20 @@ class _Lines:
         for status in statuses:
             left = self._left.get(status.name) if status.state == "running" else ""
             self._line(status, f", {left}" if left else "")
+        self._run_line(views or ())
 
     def show(self, views: Sequence[JobView], queue: Mapping[str, str]) -> None:
         for view in views:
             more = [rate_label(view), tasks_label(view), queue.get(view.status.name, "")]
             self._line(view.status, "".join(f", {text}" for text in more if text))
+        self._run_line(views)
+
+    def _run_line(self, views: Sequence[JobView]) -> None:
+        """Print the remaining time of the run now and then, unless it is that of its one remaining job."""
+        eta = estimate_run(views)
+        num_remaining = sum(view.status.state != "complete" for view in views)
+        if eta.left_seconds and num_remaining > 1 and self._is_message_due("whole run", _RUN_SECONDS):
+            _print(f"whole run: {eta.label}")
 
     def _line(self, status: JobStatus, more: str) -> None:
         tenth = 10 * status.done // status.num_shards if status.num_shards else 0
@@ -120,11 +132,11 @@ class _Lines:
         elif status.state != "failed" and (status.message or more) and self._is_message_due(status.name):
             _print(f"{status.name}: {status.message or shards_done(status)}{more}")
 
-    def _is_message_due(self, name: str) -> bool:
+    def _is_message_due(self, name: str, seconds: float = _MESSAGE_SECONDS) -> bool:
         """Rate limit, so that a job's messages do not flood the log."""
         now = time.monotonic()
         first, last = self._message_times.setdefault(name, (now, now))
-        if now - last < max(_MESSAGE_SECONDS, _MESSAGE_SHARE * (now - first)):
+        if now - last < max(seconds, _MESSAGE_SHARE * (now - first)):
             return False
         self._message_times[name] = first, now
         return True

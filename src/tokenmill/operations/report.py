@@ -185,6 +185,7 @@ def _job(
         "released": sorted(released_ports(folder.url)),
         "num_outputs": len(result["outputs"]),
         "output_bytes": sum(output["bytes"] for output in result["outputs"]),
+        "port_bytes": _sum_ports(result["outputs"]),
         "kept_bytes": sum(
             output["bytes"] for output in result["outputs"] if not output["name"].startswith(rejected)
         ),
@@ -196,6 +197,13 @@ def _job(
         "failures": failures[:_MAX_FAILURES],
         "failures_left_out": max(0, len(failures) - _MAX_FAILURES),
     }
+
+
+def _sum_ports(outputs: Sequence[Mapping[str, Any]]) -> dict[str, int]:
+    num_bytes: Counter[str] = Counter()
+    for output in outputs:
+        num_bytes[output["name"].partition("/")[0]] += output["bytes"]
+    return dict(num_bytes)
 
 
 def _failures(folder: JobFolder, attempts: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:

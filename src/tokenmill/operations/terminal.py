@@ -15,9 +15,10 @@ from rich.table import Table
 from rich.text import Text
 
 from tokenmill.executors.run_state import JobStatus
-from tokenmill.html.units import duration, hours, price, rate, si
+from tokenmill.html.units import duration, hours, price, printable, rate, si
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import rate_label, shards_done, state_label, tasks_label
+from tokenmill.operations.runs.remaining import done_share, estimate_run
 from tokenmill.operations.watch import JobView
 
 __all__: list[str] = []
@@ -31,10 +32,23 @@ COLOURS = {"complete": "green", "failed": "red", "cancelled": "red", "stopped": 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Print a table with bold headings and coloured states."""
+    Console().print(_make_table(columns, rows))
+
+
+@contextlib.contextmanager
+def live_table() -> Iterator[Callable[[Sequence[str], Sequence[Sequence[str]]], None]]:
+    """Yield a function that redraws a table on stderr; the table is erased when the context ends."""
+    with Live(console=Console(stderr=True), auto_refresh=False, transient=True) as live:
+        yield lambda columns, rows: live.update(_make_table(columns, rows), refresh=True)
+
+
+def _make_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
     table = Table(*columns, box=None, header_style="bold", pad_edge=False)
+    for column in table.columns[:1]:  # it names the row, and names may differ only at their ends
+        column.overflow = "fold"
     for row in rows:
         table.add_row(*(Text(cell, style=COLOURS.get(cell, "")) for cell in row))
-    Console().print(table)
+    return table
 
 
 def print_bold(text: str) -> None:
@@ -106,9 +120,12 @@ def board(views: Sequence[JobView], queue: Mapping[str, str], width: int = 120) 
         state = state_label(status)
         left = "" if view.left_seconds is None else duration(view.left_seconds)
         tasks = ", ".join(text for text in (tasks_label(view), queue.get(status.name, "")) if text)
-        cells = (Text(status.name, "bold"), Text(state, COLOURS.get(state, "dim")), bar(status, bar_width))
+        drawn = bar(status, bar_width, done_share(view))
+        cells = (Text(status.name, "bold"), Text(state, COLOURS.get(state, "dim")), drawn)
         table.add_row(*cells, _shards(status), rate_label(view, left=False), left, tasks)
-        texts = [" ".join(text.split()) for text in (_counters(view), view.words) if state not in _QUIET]
+        texts = [
+            " ".join(printable(text).split()) for text in (_counters(view), view.words) if state not in _QUIET
+        ]
         messages += [
             Text.assemble((f"{status.name}  ", "bold"), (text, "dim"), no_wrap=True) for text in texts if text
         ]
@@ -119,16 +136,26 @@ def board(views: Sequence[JobView], queue: Mapping[str, str], width: int = 120) 
     ]
     totals += [f"cost {price(usage.cost)}" if usage.cost else "", _failures(usage.failures)]
     last = Text(f"{time.strftime('%H:%M:%S')}  {', '.join(text for text in totals if text)}", "dim")
+    if eta := estimate_run(views).label:
+        messages.append(Text.assemble(("whole run  ", "bold"), eta))
     return Group(table, *messages, last)
 
 
-def bar(status: JobStatus, width: int) -> Text:
-    """Bar of done, failed, running and other shards; a nonzero count gets at least one cell."""
+def bar(status: JobStatus, width: int, share: float = 0.0) -> Text:
+    """Bar of done, failed, running and other shards; a nonzero count gets at least one cell.
+
+    ``share`` is the part of the job that is done, including the work on running shards.
+    """
     whole = status.num_shards or 0
-    parts = ((status.done, "green", "━"), (status.failed, "red", "━"), (status.running, "blue", "─"))
+    begun = min(status.running, max(0.0, round(share * whole - status.done, 3)))
+    parts = (
+        (status.done + begun, "green", "━"),
+        (status.failed, "red", "━"),
+        (status.running - begun, "blue", "─"),
+    )
     text, used = Text(), 0
     for count, colour, line in parts:
-        cells = min(width - used, max(1, width * count // whole)) if whole and count else 0
+        cells = min(width - used, max(1, int(width * count // whole))) if whole and count else 0
         text.append(line * cells, colour)
         used += cells
     return text.append("─" * (width - used), "dim")

@@ -194,7 +194,7 @@ def run_suffixes(config: SuffixesConfig, task: Task) -> None:
             "a length is negative", where=f"{task.job.name}, min_length", got=str(config.min_length)
         )
     encoder = _encoder(task, config.unit, config.tokenizer)
-    account = account_of(task)
+    account = account_of(task, progress="count")
     documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)
     keys: list[int] = []
     parts: list[Units] = [np.empty(0, encoder.dtype)]

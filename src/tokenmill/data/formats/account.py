@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from tokenmill.data.formats.encodings import encoding_of
+from tokenmill.data.formats.progress import ReadProgress
 from tokenmill.errors import FormatError, TokenmillError
 from tokenmill.executors.job import Job, Piece
 
@@ -80,6 +81,8 @@ class Account:
     """The reader's tolerated share of broken records; applies if it exceeds the job's."""
     why_no_text: TokenmillError | None = None
     """Error to raise for a piece whose records all lack the text key."""
+    progress: ReadProgress | None = None
+    """Reports how far the reading is."""
     _replaced: _Replaced = field(default_factory=_Replaced)
 
     def skip(self, reason: str, count: int = 1) -> None:

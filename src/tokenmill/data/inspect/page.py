@@ -215,9 +215,9 @@ def _documents_part(inspection: Inspection, settings: InspectionSettings) -> str
     shown = order[: settings.num_domains]
     kept = sum(domain.kept for domain in inspection.domains.values())
     dropped = sum(domain.dropped for domain in inspection.domains.values())
-    note = f"{kept:,} kept, {dropped:,} dropped, {len(order):,} domains"
+    note = f"{kept:,} kept, {dropped:,} dropped, {units.counted(len(order), 'domain')}"
     if inspection.left_out:
-        note += f"; {inspection.left_out:,} files were not read"
+        note += f"; {units.counted(inspection.left_out, 'file')} not read"
     content = [f'<p class="quiet">{note}</p>', _funnel(inspection.counters), _table(inspection, shown)]
     content += [_domain(name, inspection.domains[name]) for name in shown]
     return "".join([*content, page.figure_grid(inspection.figures)])

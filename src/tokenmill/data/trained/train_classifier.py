@@ -93,7 +93,7 @@ def run(config: TrainClassifierConfig, task: Task) -> None:
 
 
 def _documents(task: Task, config: TrainClassifierConfig, label: str) -> Iterator[Document]:
-    account = account_of(task)
+    account = account_of(task, progress="count")
     for number, document in enumerate(read_documents(task.inputs(label), config.reader, account)):
         if number == config.most_documents:
             break

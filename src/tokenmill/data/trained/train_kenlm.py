@@ -63,7 +63,7 @@ def run(config: TrainKenlmConfig, task: Task) -> None:
             "the order is out of range", where=task.job.name, expected="2 to 6", got=str(config.order)
         )
     lmplz, build_binary = _program("lmplz", config), _program("build_binary", config)
-    account = account_of(task)
+    account = account_of(task, progress="count")
     with tempfile.TemporaryDirectory(prefix="kenlm-", dir=config.scratch or None) as name:
         folder = Path(name)
         documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)

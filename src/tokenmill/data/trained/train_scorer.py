@@ -130,7 +130,7 @@ def _ratings(rated: Sequence[_Rated]) -> Doubles:
 
 def _read(config: TrainScorerConfig, task: Task) -> list[_Rated]:
     """Documents with a usable rating; the others are counted, and some are shown."""
-    account, rated, unusable = account_of(task), list[_Rated](), list[dict[str, str]]()
+    account, rated, unusable = account_of(task, progress="count"), list[_Rated](), list[dict[str, str]]()
     for document in read_documents(pieces_of(task, config.reader.input), config.reader, account):
         answer = str(document.metadata.get(config.answer_key, ""))
         rating = parse_rating(answer)

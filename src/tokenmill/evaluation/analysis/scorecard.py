@@ -10,6 +10,7 @@ from tokenmill.evaluation.analysis.signal import LOWER_IS_BETTER
 from tokenmill.evaluation.grading.diagnosis import counts_of
 from tokenmill.evaluation.metrics import Estimate, mean, mean_of
 from tokenmill.html.page import page_section, table
+from tokenmill.html.units import counted
 
 __all__ = [
     "TITLE",
@@ -211,7 +212,7 @@ def _estimate(score: Mapping[str, Any]) -> Estimate:
 def _counts(result: Result, name: str) -> str:
     answers = counts_of(result, name)
     num_cut = sum(task.get("num_truncated", 0) for task in _tasks(result, name))
-    parts = [answers and f"{answers} answers", f"{num_cut} left-truncated prompts" if num_cut else ""]
+    parts = [answers and f"{answers} answers", counted(num_cut, "left-truncated prompt") if num_cut else ""]
     return "; ".join(filter(None, parts))
 
 

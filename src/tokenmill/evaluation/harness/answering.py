@@ -13,7 +13,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import FormatError
-from tokenmill.evaluation.backend import ModelBackend, open_backend
+from tokenmill.evaluation.backend import CHARACTERS_PER_TOKEN, ModelBackend, open_backend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
 from tokenmill.evaluation.evaluator import evaluate_resumably, make_header, make_task_manager, update_counters
 from tokenmill.evaluation.generation import local_generator
@@ -80,6 +80,12 @@ def answer_shard(
 
 class _Backend(ModelBackend):
     """A backend whose questions are items of lm-eval."""
+
+    def estimate_size(self, question: Any) -> int:
+        requests = question.requests
+        contexts = {request["text"] for request in requests}
+        num_tokens = sum(each["options"]["max_new_tokens"] for each in requests if each["type"] == GENERATE)
+        return sum(map(len, contexts)) + CHARACTERS_PER_TOKEN * int(num_tokens)
 
     def ask(self, questions: Sequence[Any]) -> Iterator[Record]:
         assert self.engine is not None

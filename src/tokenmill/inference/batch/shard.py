@@ -92,14 +92,20 @@ class _Tally:
 
 def _generate(config: BatchConfig, task: Task, answers: Answers) -> _Tally:
     """Answer all rows that no earlier attempt has answered."""
-    tally, account = _Tally(), account_of(task)
+    tally, account = _Tally(), account_of(task, progress="none")
     pending = _pending_requests(read_rows(config, task, account), answers, tally)
     num_answered, logged_at = 0, time.monotonic()
     with open_backend(config, task) as model, contextlib.closing(pending):
+        meter = task.progress_meter()
+        num_rows = 0
         for request, answer in model.answers(pending):
             answers.add(request.row, request.digest, answer)
             num_answered += 1
             tally.add(request.name, reject_empty(answer))
+            if meter.is_due():  # the reader is far ahead of the answers, so its position says little
+                num_rows = num_rows or sum(bool(row.asked) for row in read_rows(config, task, Account()))
+                text = f"{tally.num_known + num_answered:,} of {num_rows:,} rows answered"
+                meter.update(text, num_answered, num_rows - tally.num_known)
             if time.monotonic() - logged_at >= _LOG_SECONDS:
                 task.log.info("%d rows answered", num_answered)
                 logged_at = time.monotonic()

@@ -176,18 +176,21 @@ class _Quantiser:
         """Quantise all blocks and publish the checkpoint."""
         task, model = self._task, self._model
         states, entries, rows = self._first_inputs(ids_bs), [], []
+        meter = task.progress_meter()
         for number, layer in enumerate(model.layers):
             chunk = self._load(number)
             url = storage.join(self._folder, f"block-{number:05d}.json")
             if storage.exists(url):
                 entry = storage.read_json(url)
                 self._restore(entry, f"layers.{layer}.", chunk.layers[layer])
+                meter = task.progress_meter(done=number + 1)
             else:
                 entry = self._quantise_block(number, chunk, states)
                 storage.write_atomic(url, storage.dump_json(entry))
             entries.append(entry["shard"])
             rows.append((layer, *(f"{share:.3%}" for share in entry["errors"])))
-            task.tell(f"block {number + 1} of {len(model.layers)}, error {rows[-1][1]}")
+            text = f"block {number + 1} of {len(model.layers)}, error {rows[-1][1]}"
+            meter.update(text, number + 1, len(model.layers))
             for index, part in enumerate(states):
                 states[index] = chunk(part)
             del chunk

@@ -133,14 +133,15 @@ class _Training:
         """Train, save and publish the heads."""
         config, task = self._config, self._task
         step = self._restore()
+        meter = task.progress_meter(done=step)
         while step < config.num_steps:
             loss = self._train_step(step)
             step += 1
+            meter.update(f"step {step} of {config.num_steps}, loss {loss:.3f}", step, config.num_steps)
             is_stopped = task.stop_requested()
             if step % config.save_every_steps == 0 or step == config.num_steps or is_stopped:
                 shares = ", ".join(f"{share:.0%}" for share in self._accuracy(step))
                 task.log.info("step %d: loss %.3f, accuracy by head: %s", step, loss, shares)
-                task.tell(f"step {step} of {config.num_steps}, loss {loss:.3f}, accuracy {shares}")
                 self._save(step)
             if is_stopped and step < config.num_steps:
                 raise TaskStopped

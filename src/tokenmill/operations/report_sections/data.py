@@ -6,6 +6,7 @@ from typing import Any
 
 from tokenmill.html import units
 from tokenmill.html.page import meter, page_section
+from tokenmill.operations.funnel import remaining_shares
 from tokenmill.operations.report_sections.parts import segment
 
 __all__ = ["data_html"]
@@ -13,10 +14,10 @@ __all__ = ["data_html"]
 
 def data_html(report: Mapping[str, Any]) -> str:
     """Return the section with the funnel; empty if the run has no documents."""
-    return page_section("From documents to results", _funnel(report["funnel"]))
+    return page_section("From documents to results", _funnel(report["funnel"], report["jobs"]))
 
 
-def _funnel(rows: Sequence[Mapping[str, Any]]) -> str:
+def _funnel(rows: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]]) -> str:
     """Documents and bytes that each job keeps, with its drop reasons."""
     largest = {
         "documents": max((max(row["documents_in"], row["documents"]) for row in rows), default=0),
@@ -40,25 +41,26 @@ def _funnel(rows: Sequence[Mapping[str, Any]]) -> str:
     return (
         '<div class="scroll"><table class="funnel"><thead><tr><th>job</th><th>documents kept</th>'
         f"<th>bytes written</th><th>dropped</th></tr></thead><tbody>{''.join(lines)}</tbody></table></div>"
-        f"{_block_funnel(rows)}"
+        f"{_block_funnel(rows, jobs)}"
     )
 
 
-def _block_funnel(rows: Sequence[Mapping[str, Any]]) -> str:
+def _block_funnel(rows: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]]) -> str:
     """Documents that each block keeps, as a share of its input and of the whole run."""
     blocks = [(row["name"], block) for row in rows for block in row.get("blocks", ())]
-    largest = max((block["documents_in"] for _, block in blocks), default=0)
     lines = []
-    for job, block in blocks:
+    for (job, block), (before, after) in zip(blocks, remaining_shares(rows, jobs), strict=True):
         kept, num_in = block["documents"], block["documents_in"]
         dropped = ", ".join(f"{reason} {count:,}" for reason, count in block["dropped"])
-        text = f"{kept:,} of {num_in:,}, {units.percent(kept, num_in)}; {units.percent(kept, largest)} of all"
+        text = f"{kept:,} of {num_in:,}, {units.percent(kept, num_in)}; {units.percent(after, 1)} of all"
+        if kept > num_in:
+            text = f"{kept:,} parts or copies of {num_in:,}"
         size = f"{units.size(block['bytes'])}, {units.percent(block['bytes'], block['bytes_in'])}"
         written = meter(block["bytes"], max(block["bytes_in"], block["bytes"]), "c1", size)
         lines.append(
             f'<tr><th>{escape(block["name"])} <span class="quiet">{escape(job)}</span></th>'
-            f'<td data-label="documents kept"><div class="meter">{segment("c0", kept, largest)}'
-            f"{segment('bad', num_in - kept, largest)}</div><span>{text}</span></td>"
+            f'<td data-label="documents kept"><div class="meter">{segment("c0", after, 1)}'
+            f"{segment('bad', before - after, 1)}</div><span>{text}</span></td>"
             f'<td data-label="text kept">{written}</td>'
             f'<td class="quiet">{escape(dropped)}</td></tr>'
         )

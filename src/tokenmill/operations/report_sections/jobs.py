@@ -6,7 +6,13 @@ from typing import Any
 
 from tokenmill.html import units
 from tokenmill.html.page import details, figure_grid, table
-from tokenmill.operations.report_sections.parts import fact_list, pill, preformatted
+from tokenmill.operations.report_sections.parts import (
+    fact_list,
+    is_curve,
+    pill,
+    preformatted,
+    training_curves,
+)
 from tokenmill.storage import dump_json
 
 __all__ = ["job_html"]
@@ -26,7 +32,7 @@ def job_html(job: Mapping[str, Any], reported: float) -> str:
     known = "".join(f"<span>{escape(fact)}</span>" for fact in facts if fact and job["outcomes"])
     values = {"entry": job["entry"], "folder": job["folder"], "identity": job["identity"]}
     config = preformatted(dump_json(job["config"], indent=2).decode()) if job["config"] else ""
-    figures = "" if job["is_last"] else figure_grid(job["figures"])
+    figures = figure_grid(_choose_figures(job))
     definition = details("Definition", fact_list(values) + config)
     badge = pill(job["state"], reported)
     return (
@@ -35,6 +41,20 @@ def job_html(job: Mapping[str, Any], reported: float) -> str:
         f'<div class="more">{details("Counters", _counters(job["counters"]))}'
         f"{details('Outputs', _outputs(job))}{definition}</div></section>"
     )
+
+
+def _choose_figures(job: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return the figures of a job that are not among the results."""
+    curves = training_curves(job)
+    drawn = {figure["title"] for figure in curves}
+    if "Tokens per second" in drawn:
+        drawn.add("Training speed")  # the trainer's title of the same plot
+    others = [
+        figure
+        for figure in job["figures"]
+        if (figure["title"] not in drawn if is_curve(job, figure) else not job["is_last"])
+    ]
+    return [*curves, *others] if job.get("is_swept") else others
 
 
 def _counters(counters: Mapping[str, float]) -> str:

@@ -1,35 +1,108 @@
-"""The results of a run."""
+"""The results of a run: what it has made, its curves, its scores and its samples."""
 
 from collections.abc import Mapping, Sequence
+from html import escape
 from typing import Any
 
+from tokenmill.html import units
 from tokenmill.html.page import figure_grid, page_section
+from tokenmill.operations.report_sections.parts import is_curve, tiles, training_curves
 from tokenmill.operations.results import results_of
+from tokenmill.operations.training_labels import progress_label
 
 __all__ = ["results_html"]
 
+_SIZE_TITLE = "Size of the model"
+_PRODUCT_PORTS = ("checkpoint", "adapter", "model", "tokenizer")
+"""Outputs that users take away even if another job reads them."""
+_MAX_OUTPUTS = 12
+_Job = Mapping[str, Any]
+
 
 def results_html(report: Mapping[str, Any], *, with_curves: bool = True) -> str:
-    """Return the sections with a run's results."""
-    curves = [figure for job in report["jobs"] if with_curves for figure in job.get("curves", ())]
-    sweep = page_section("Sweep", figure_grid(report["sweep"]["figures"])) if "sweep" in report else ""
+    """Return key figures, outputs, the curves of trainings, scores and samples; empty if there are none."""
+    jobs = [job for job in report["jobs"] if not job.get("is_swept")]  # the sweep's table has the others
+    figures = _choose_figures(report["jobs"])
+    sections = [
+        tiles([*_model_tiles(jobs), *_data_tiles(jobs, report["funnel"])]),
+        _outputs(jobs),
+        page_section("Sweep", figure_grid(report["sweep"]["figures"])) if "sweep" in report else "",
+        page_section("Training", "".join(map(_training, jobs))) if with_curves else "",
+        page_section("Results", figure_grid([each for each in figures if each["kind"] != "texts"])),
+        page_section("Samples", figure_grid([each for each in figures if each["kind"] == "texts"])),
+    ]
+    return "".join(sections)
+
+
+def _model_tiles(jobs: Sequence[_Job]) -> list[tuple[str, str]]:
+    """Return the model's size, and tokens and losses of the last training that has begun."""
+    sizes = [each for job in jobs for each in job["figures"] if each["title"] == _SIZE_TITLE]
+    counts = [row[-1] for each in sizes for row in each.get("rows", ()) if row[:1] == ["parameters"]]
+    found = [(units.si(count), "parameters") for count in counts[-1:] if isinstance(count, int)]
+    trainings = [job for job in jobs if job.get("training")]
+    if not trainings:
+        return found
+    job = trainings[-1]
+    training = job["training"]
+    which = f" ({job['name']})" if len(trainings) > 1 else ""
+    if num_tokens := job["counters"].get("train_tokens"):
+        found.append((units.si(num_tokens), f"tokens trained on{which}"))
+    found.append((f"{training['step']:,}", f"of {units.counted(training['num_steps'], 'step')}{which}"))
+    if training["loss"] is not None:
+        found.append((f"{training['loss']:.4g}", f"last training loss{which}"))
+    for figure in training_curves(job):
+        if figure["title"] == "Loss" and (heldout := figure["lines"].get("held out")):
+            found.append((f"{heldout[-1][1]:.4g}", f"held-out loss{which}"))
+    return found
+
+
+def _data_tiles(jobs: Sequence[_Job], funnel: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:
+    """Return the documents and tokens at the end of the data jobs; each names its job, as data may branch."""
+    found = [(f"{round(row['documents']):,}", f"documents from {row['name']}") for row in funnel[-1:]]
+    tokenized = [job for job in jobs if {"train_documents", "train_tokens"} <= job["counters"].keys()]
+    if tokenized and not any(job.get("training") for job in jobs):
+        job = tokenized[-1]
+        found.append((units.si(job["counters"]["train_tokens"]), f"training tokens ({job['name']})"))
+    return found
+
+
+def _outputs(jobs: Sequence[_Job]) -> str:
+    """Return the models and the outputs of the last jobs, by the names that other recipes read them with."""
+    items = [
+        f"<span><code>{escape(job['name'])}.{escape(port)}</code> {units.size(num_bytes)}</span>"
+        for job in jobs
+        for port, num_bytes in job.get("port_bytes", {}).items()
+        if job["state"] == "complete" and port not in job["released"]
+        if job["is_last"] or port in _PRODUCT_PORTS
+    ]
+    more = f"<span>and {len(items) - _MAX_OUTPUTS:,} more</span>" if len(items) > _MAX_OUTPUTS else ""
+    listed = "".join(items[:_MAX_OUTPUTS])
+    return f'<p class="facts-line outputs"><b>Outputs</b>{listed}{more}</p>' if items else ""
+
+
+def _training(job: _Job) -> str:
+    figures = training_curves(job)
+    notes = list(job.get("curve_notes", ()))
+    if not figures and not notes:
+        return ""
+    if job["state"] != "complete" and job.get("training"):
+        notes.insert(0, f"So far: {progress_label(job['training'])}.")
+    name = escape(job["name"])
+    sentences = "".join(f'<p class="quiet">{escape(note)}</p>' for note in notes)
     return (
-        sweep
-        + page_section("Curves", figure_grid(curves))
-        + page_section("Results", _results(report["jobs"]))
+        f'<article class="training"><h3><a href="#job-{name}">{name}</a></h3>'
+        f"{sentences}{figure_grid(figures)}</article>"
     )
 
 
-def _results(jobs: Sequence[Mapping[str, Any]]) -> str:
-    """Tables that the terminal shows, and figures of the jobs that no other job reads; notes come last."""
-    last = [figure for job in jobs if job["is_last"] for figure in job["figures"]]
+def _choose_figures(jobs: Sequence[_Job]) -> list[Mapping[str, Any]]:
+    """Return what the terminal shows, and the figures of the jobs that no other job reads; notes come last."""
+    last = [each for job in jobs if job["is_last"] for each in job["figures"] if not is_curve(job, each)]
     read = {job["name"] for job in jobs if not job["is_last"]}
     earlier = [
         {key: value for key, value in result.items() if key != "job"}
         for result in results_of({"jobs": jobs})
-        if result["job"] in read and result["kind"] == "table"
+        if result["job"] in read and result["kind"] != "series"
     ]
     figures = [figure for figure in earlier if figure not in last] + last
-    return figure_grid(
-        sorted(figures, key=lambda one: (one.get("columns") == ["note"], one["kind"] == "texts"))
-    )
+    return sorted(figures, key=lambda figure: figure.get("columns") == ["note"])

@@ -214,7 +214,19 @@ def publish_weights(
     task: Task, weights: Iterable[tuple[str, Tensor]], state: State, *, shard_bytes: int
 ) -> None:
     """Write whole tensors as the output ``checkpoint``, holding those of one file at a time."""
-    written = write_checkpoint(storage.join(task.progress_url, "imported"), weights, state, shard_bytes)
+    meter = task.progress_meter()
+
+    def counted() -> Iterator[tuple[str, Tensor]]:
+        done = 0
+        for name, tensor in weights:
+            yield name, tensor
+            done += tensor.numel()
+            if meter.is_due():
+                total = TransformerConfig(**state.model).num_parameters
+                meter.update(f"{done / 1e6:,.0f} of {total / 1e6:,.0f} million parameters", done, total)
+        meter.finish("writing the last file of the checkpoint")
+
+    written = write_checkpoint(storage.join(task.progress_url, "imported"), counted(), state, shard_bytes)
     for name, url in written.files.items():
         task.adopt(url, f"checkpoint/{name}", sha256=written.sha256_of(name))
 

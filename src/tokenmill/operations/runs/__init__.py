@@ -1,0 +1,8 @@
+"""Runs as wholes.
+
+listing     find the runs below folders, and poll a summary of each
+remaining   the progress and the remaining time of a run, from those of its jobs
+table       summaries as a table in the terminal
+"""
+
+__all__: list[str] = []

@@ -1,0 +1,275 @@
+"""Many runs at once: find them below folders, and poll a summary of each.
+
+    folders ──find_runs──> URLs ──RunWatch, poll_all──> RunSummary of each run
+
+Most runs of a list are complete. Their usage comes from the ``report.json`` that their driver has left, which
+is one file instead of one for every attempt, and they are read again only when they have changed.
+"""
+
+import contextlib
+import logging
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from tokenmill import storage
+from tokenmill.errors import MissingExtraError, TokenmillError
+from tokenmill.executors.backends.slurm.queue_view import QueueView, share_query
+from tokenmill.executors.run_state import driver_of, queue_of, read_run
+from tokenmill.operations.cost import prices_of, total
+from tokenmill.operations.job_labels import shards_done, state_label, state_of_run
+from tokenmill.operations.runs.remaining import RunEta, done_share, estimate_run
+from tokenmill.operations.watch import JobView, Watcher
+
+__all__ = ["MAX_DEPTH", "RunSummary", "RunWatch", "find_runs", "poll_all"]
+
+MAX_DEPTH = 4
+"""Levels of folders below a given one in which runs are found."""
+_NUM_REMOTE_THREADS = 16
+_REMOTE_SECONDS = 300.0
+"""Time after which a complete run in an object store is read again, although no driver has come."""
+_MAX_REPORT_BYTES = 4_000_000
+"""A larger report takes longer to parse than the records of most runs."""
+_DATA_SUFFIXES = (".gz", ".zst", ".json", ".jsonl", ".parquet", ".safetensors", ".bin", ".npy", ".txt")
+"""A listing of an object store has names alone; these are taken for files, which saves a request each."""
+_UNREADABLE = (TokenmillError, OSError, LookupError, TypeError, ValueError, AttributeError)
+"""Errors of files that are missing, damaged, or written by another program."""
+_MESSAGE_STATES = ("running", "failed", "cancelled", "stopped", "planned")
+"""The first job in the first of these states describes its run."""
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+_log = logging.getLogger("tokenmill.runs")
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunSummary:
+    """A run as one row of a list."""
+
+    url: str
+    recipe: str = ""
+    state: str = "unreadable"
+    """complete, running, failed, cancelled, unfinished, waiting or unreadable."""
+    created: float = 0.0
+    """Seconds since the epoch."""
+    jobs_complete: int = 0
+    num_jobs: int = 0
+    progress: float = 0.0
+    """From 0 to 1: the mean over the jobs, each by its steps or shards."""
+    message: str = ""
+    """One line about the job that runs, or that holds the run up."""
+    left_seconds: float | None = None
+    """Remaining time; None unless the run is running and a job has an estimate."""
+    is_lower_bound: bool = False
+    """Whether that time leaves out jobs without an estimate."""
+    loss: float | None = None
+    """Last loss of the last training that has begun."""
+    core_hours: float = 0.0
+    gpu_hours: float = 0.0
+    cost: float = 0.0
+    problem: str = ""
+    """The reason why the run cannot be read; else empty."""
+    is_active: bool = False
+    """Whether a driver, a task or a queued job will still change it."""
+
+
+def find_runs(folders: Sequence[str], on_error: Callable[[str], None] = _log.warning) -> list[str]:
+    """Return the sorted absolute URLs of the runs at or below folders, down to ``MAX_DEPTH`` levels.
+
+    Hidden folders and those inside a run are not searched. Links are followed, and a run with several paths
+    is listed once. ``on_error`` gets a sentence for each folder that cannot be listed.
+    """
+
+    def list_folder(url: str) -> list[str]:
+        try:
+            return storage.list_names(url)
+        except MissingExtraError:
+            raise
+        except (TokenmillError, OSError) as error:
+            on_error(f"{url} is not searched for runs: {_describe(error)}")
+            return []
+
+    runs = []
+    seen: set[str] = set()
+    level = [storage.absolute(folder) for folder in folders]
+    for _ in range(MAX_DEPTH + 1):
+        urls = _new_folders(level, seen)
+        level = []
+        for url, names in zip(urls, _map(list_folder, urls, urls), strict=True):
+            if "run.json" in names:
+                runs.append(url)
+            else:
+                level += filter(_may_be_folder, (storage.join(url, name) for name in names))
+    return sorted(runs)
+
+
+def _may_be_folder(url: str) -> bool:
+    return os.path.isdir(url) if storage.is_local(url) else not url.endswith(_DATA_SUFFIXES)
+
+
+def _new_folders(urls: Sequence[str], seen: set[str]) -> list[str]:
+    """Return the folders that are not in ``seen`` by any path, and add them; a link yields to its target."""
+    new = []
+    for url in sorted(urls, key=os.path.islink):
+        real = os.path.realpath(url) if storage.is_local(url) else url
+        if real not in seen:
+            seen.add(real)
+            new.append(url)
+    return new
+
+
+def _map(function: Callable[[_Item], _Result], items: Sequence[_Item], urls: Sequence[str]) -> list[_Result]:
+    """Apply a function to items; in threads to those whose URL is remote, where most time is latency."""
+    with ThreadPoolExecutor(_NUM_REMOTE_THREADS) as pool:
+        futures = [
+            None if storage.is_local(url) else pool.submit(function, item)
+            for item, url in zip(items, urls, strict=True)
+        ]
+        return [each.result() if each else function(item) for each, item in zip(futures, items, strict=True)]
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, TokenmillError):
+        return ": ".join(filter(None, [error.what, error.where, error.got]))
+    if isinstance(error, OSError):
+        return str(error)
+    return f"a file is damaged, or not tokenmill's ({type(error).__name__}: {error})"
+
+
+class RunWatch:
+    """Polls the summary of a run. It is not safe for threads."""
+
+    def __init__(self, url: str) -> None:
+        self.url = storage.absolute(url)
+        self._watcher: Watcher | None = None
+        self._views: list[JobView] | None = None
+        self._summary = RunSummary(url=self.url)
+        self._manifests: list[str] = []
+        self._stamp: object = None
+
+    @property
+    def views(self) -> list[JobView]:
+        """The jobs at the last poll; none if the run is unreadable. A complete run's are read on demand."""
+        if self._views is None:
+            self._poll_jobs(queue_of(self.url))
+        return self._views or []
+
+    def poll(self) -> RunSummary:
+        """Return the run as it is now; one that cannot be read has a ``problem``."""
+        return poll_all([self])[0]
+
+    def _is_settled(self) -> bool:
+        """Return whether the run is complete and its summary holds, without reading its jobs."""
+        with contextlib.suppress(*_UNREADABLE):  # the poll of the jobs reports what matters of these
+            if self._stamp is not None and self._summary.state != "complete":
+                return False
+            if self._stamp is not None and self._stamp == self._read_stamp():
+                return True
+            run = read_run(self.url)
+            self._manifests = [storage.join(self.url, row["folder"], "manifest.json") for row in run["jobs"]]
+            self._stamp = self._read_stamp()
+            self._watcher = None  # its complete jobs may have run again
+            if summary := _summarize_report(self.url, run, self._manifests):
+                self._summary = summary
+                self._views = None
+                return True
+        return False
+
+    def _read_stamp(self) -> object:
+        """Return a value that changes when a complete run is extended, repaired or removed."""
+        if storage.is_local(self.url):
+            return [storage.written_at(url) for url in (storage.join(self.url, "run.json"), *self._manifests)]
+        return storage.list_names(storage.join(self.url, "drivers")), time.monotonic() // _REMOTE_SECONDS
+
+    def _poll_jobs(self, queue: QueueView) -> None:
+        try:
+            run = read_run(self.url)
+            if self._watcher is None or run["created"] != self._summary.created:
+                self._watcher = Watcher(self.url)
+            self._views = self._watcher.poll(queue=queue)
+            self._summary = _summarize_views(self.url, run, self._views, queue)
+        except _UNREADABLE as error:
+            self._views = []
+            self._summary = RunSummary(url=self.url, problem=_describe(error))
+
+
+def poll_all(watches: Sequence[RunWatch]) -> list[RunSummary]:
+    """Return the summary of each run, with at most one ``squeue`` for all of them."""
+    settled = _map(RunWatch._is_settled, watches, [watch.url for watch in watches])
+    others = [watch for watch, is_settled in zip(watches, settled, strict=True) if not is_settled]
+    queues = {watch: queue_of(watch.url) for watch in others}
+    share_query([queue for watch, queue in queues.items() if storage.is_local(watch.url)], _UNREADABLE)
+    _map(lambda watch: watch._poll_jobs(queues[watch]), others, [watch.url for watch in others])
+    return [watch._summary for watch in watches]
+
+
+def _summarize_report(url: str, run: Mapping[str, Any], manifests: Sequence[str]) -> RunSummary | None:
+    """Return the summary of a complete run from its report; None unless that is of these very results."""
+    report_url = storage.join(url, "report.json")
+    if not all(map(storage.exists, reversed(manifests))):
+        return None
+    written = storage.written_at(report_url) or 0.0
+    is_outdated = any((storage.written_at(manifest) or 0.0) > written for manifest in manifests)
+    if is_outdated or storage.read_range(report_url, 0, 1).num_bytes > _MAX_REPORT_BYTES:
+        return None
+    report = storage.read_json(report_url)
+    jobs = report["jobs"]
+    reported = [job["identity"] for job in jobs if job["state"] == "complete"]
+    if len(reported) < len(jobs) or reported != [row["identity"] for row in run["jobs"]]:
+        return None
+    totals = report["totals"]
+    return RunSummary(
+        url=url,
+        recipe=str(run["name"]),
+        state="complete",
+        created=float(run["created"]),
+        jobs_complete=len(jobs),
+        num_jobs=len(jobs),
+        progress=1.0,
+        loss=next((job["training"]["loss"] for job in reversed(jobs) if job["training"]), None),
+        core_hours=totals["core_hours"],
+        gpu_hours=totals["gpu_hours"],
+        cost=prices_of(url).cost(totals["core_hours"], totals["gpu_hours"]),
+    )
+
+
+def _summarize_views(
+    url: str, run: Mapping[str, Any], views: Sequence[JobView], queue: QueueView
+) -> RunSummary:
+    states = {view.status.name: view.status.state for view in views}
+    state = state_of_run(url, states, driven=driver_of(url) is not None)
+    eta = estimate_run(views) if state == "running" else RunEta()
+    usage = total([view.usage for view in views])
+    is_complete = state == "complete"
+    is_queued = any(view.status.activity in ("running", "queued", "ending") for view in views)
+    return RunSummary(
+        url=url,
+        recipe=str(run["name"]),
+        state=state,
+        created=float(run["created"]),
+        jobs_complete=list(states.values()).count("complete"),
+        num_jobs=len(views),
+        progress=1.0 if is_complete else sum(map(done_share, views)) / len(views),
+        message="" if is_complete else _choose_message(views),
+        left_seconds=eta.left_seconds,
+        is_lower_bound=eta.is_lower_bound,
+        loss=next((view.training.loss for view in reversed(views) if view.training), None),
+        core_hours=usage.core_hours,
+        gpu_hours=usage.gpu_hours,
+        cost=usage.cost,
+        is_active=not is_complete and (state == "running" or is_queued or queue.has_controller()),
+    )
+
+
+def _choose_message(views: Sequence[JobView]) -> str:
+    statuses = [view.status for view in views]
+    ranked = [status for state in _MESSAGE_STATES for status in statuses if status.state == state]
+    status = next(iter(ranked + [each for each in statuses if each.message]), None)
+    if status is None:
+        return ""
+    first_line = status.message.partition("\n")[0]
+    if not first_line or status.state == "stopped" or (status.state == "running" and status.num_shards != 1):
+        return f"{status.name}: {state_label(status)}, {shards_done(status)} shards"
+    return f"{status.name}: {first_line}"

@@ -1,0 +1,73 @@
+"""The progress and the remaining time of a whole run, from the views of its jobs."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from tokenmill.html.units import counted, rough_duration
+from tokenmill.operations.watch import JobView
+
+__all__ = ["RunEta", "done_share", "estimate_run"]
+
+_MAX_NAMES = 2
+
+
+@dataclass(frozen=True)
+class RunEta:
+    """The remaining time of a run, without waits in a queue."""
+
+    left_seconds: float | None = None
+    """The longest chain of the jobs' estimates; None if no job has one."""
+    unknown: tuple[str, ...] = ()
+    """Jobs that have no estimate, and so count as nothing."""
+
+    @property
+    def is_lower_bound(self) -> bool:
+        """Whether the time leaves out some jobs."""
+        return self.left_seconds is not None and bool(self.unknown)
+
+    @property
+    def label(self) -> str:
+        """The time and what it leaves out; empty if no job remains."""
+        if self.left_seconds is None:
+            return "time left unknown" if self.unknown else ""
+        if not self.unknown:
+            return f"about {rough_duration(self.left_seconds)} left"
+        names = ", ".join(self.unknown[:_MAX_NAMES])
+        if others := self.unknown[_MAX_NAMES:]:
+            names += f" and {counted(len(others), 'more job')}"
+        return f"at least {rough_duration(self.left_seconds)} left; no estimate yet for {names}"
+
+
+def estimate_run(views: Sequence[JobView]) -> RunEta:
+    """Return the time until the last job ends, from views in topological order.
+
+    A running job counts with its own estimate, and a later one with its part of the run's time budget, if
+    there is one. Jobs that will not continue, and those that wait for them, are left out.
+    """
+    ends: dict[str, float] = {}
+    halted: set[str] = set()
+    unknown = []
+    for view in views:
+        status = view.status
+        if status.state == "complete":
+            continue
+        has_halted = status.state in ("failed", "cancelled", "stopped") and not status.running
+        if has_halted or halted.intersection(view.parents):
+            halted.add(status.name)
+            continue
+        seconds = view.planned_seconds if view.left_seconds is None else view.left_seconds
+        if seconds is None:
+            unknown.append(status.name)
+        start = max((ends.get(parent, 0.0) for parent in view.parents), default=0.0)
+        ends[status.name] = start + (seconds or 0.0)
+    return RunEta(max(ends.values(), default=0.0) or None, tuple(unknown))
+
+
+def done_share(view: JobView) -> float:
+    """Return the share of a job that is done: of a training's steps, else of the shards."""
+    status = view.status
+    if status.state == "complete":
+        return 1.0
+    if view.training and view.training.num_steps:
+        return min(1.0, view.training.step / view.training.num_steps)
+    return (status.done + (status.shard_share or 0.0)) / status.num_shards if status.num_shards else 0.0

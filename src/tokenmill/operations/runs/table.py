@@ -1,0 +1,88 @@
+"""Summaries of runs as a table in the terminal."""
+
+import contextlib
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+
+from tokenmill.html import units
+from tokenmill.operations.runs.listing import RunSummary
+from tokenmill.operations.tables import print_table
+
+__all__ = ["live_runs", "print_runs", "run_label"]
+
+
+def run_label(summary: RunSummary) -> str:
+    """Return the path of a run as it would be typed here."""
+    return _one_line(summary.url.removeprefix(os.path.join(os.getcwd(), "")))
+
+
+def print_runs(summaries: Sequence[RunSummary]) -> None:
+    """Print a row for each run, and below them what the unfinished ones are doing."""
+    print_table(*_make_table(summaries))
+    for summary in summaries:
+        if note := summary.problem or summary.message:
+            print(f"{run_label(summary)}: {_one_line(note)}")
+
+
+@contextlib.contextmanager
+def live_runs(*, silent: bool) -> Iterator[Callable[[Sequence[RunSummary]], None]]:
+    """Yield a function that shows each poll on stderr: as a table on a terminal, else as lines of changes."""
+    if silent:
+        yield lambda summaries: None
+    elif sys.stderr.isatty():
+        from tokenmill.operations.terminal import live_table  # rich takes a tenth of a second
+
+        with live_table() as update:
+            # The screen cuts off the end of a long list.
+            yield lambda summaries: update(*_make_table(sorted(summaries, key=lambda run: not run.is_active)))
+    else:
+        shown: dict[str, tuple[str, str]] = {}
+        yield lambda summaries: _print_changes(summaries, shown)
+
+
+def _print_changes(summaries: Sequence[RunSummary], shown: dict[str, tuple[str, str]]) -> None:
+    for summary in summaries:
+        cells = _make_cells(summary)
+        current = (cells["state"], cells["done"])
+        if shown.get(summary.url) != current and (summary.is_active or summary.url in shown):
+            left = f"time left {cells['left']}" if cells["left"] else ""
+            words = ", ".join(filter(None, [*current, left]))
+            print(time.strftime("%H:%M:%S"), f"{cells['run']}: {words}", file=sys.stderr, flush=True)
+        shown[summary.url] = current
+
+
+def _make_table(summaries: Sequence[RunSummary]) -> tuple[list[str], list[list[str]]]:
+    """Return columns and rows; a column that is empty for all runs is left out."""
+    rows = [_make_cells(summary) for summary in summaries]
+    columns = [name for name in (rows[0] if rows else ()) if any(row[name] for row in rows)]
+    return columns, [[row[name] or "-" for name in columns] for row in rows]
+
+
+def _make_cells(summary: RunSummary) -> dict[str, str]:
+    is_read = not summary.problem
+    return {
+        "run": run_label(summary),
+        "recipe": _one_line(summary.recipe),
+        "state": summary.state,
+        "jobs": f"{summary.jobs_complete}/{summary.num_jobs}" if is_read else "",
+        "done": f"{int(100 * summary.progress)} %" if is_read else "",
+        "left": _left_label(summary),
+        "loss": "" if summary.loss is None else f"{summary.loss:.4g}",
+        "core-hours": units.hours(summary.core_hours) if is_read else "",
+        "GPU-hours": units.hours(summary.gpu_hours) if summary.gpu_hours else "",
+        "cost": units.price(summary.cost) if summary.cost else "",
+        "started": time.strftime("%Y-%m-%d %H:%M", time.localtime(summary.created)) if is_read else "",
+    }
+
+
+def _left_label(summary: RunSummary) -> str:
+    if summary.left_seconds is None:
+        return "unknown" if summary.state == "running" else ""
+    left = units.rough_duration(summary.left_seconds)
+    return f"> {left}" if summary.is_lower_bound else left
+
+
+def _one_line(text: str) -> str:
+    return units.printable(text).replace("\n", " ").replace("\t", " ")
