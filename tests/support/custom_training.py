@@ -15,8 +15,9 @@ from tokenmill.models.parameters import initialise, set_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.custom.losses import Outputs
-from tokenmill.training.loader import Loader, TokenStream
+from tokenmill.training.loader import Loader
 from tokenmill.training.schedules.lr import learning_rate
+from tokenmill.training.streams import TokenStream
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.values import Place, build, plain
 

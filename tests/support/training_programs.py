@@ -19,12 +19,13 @@ from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.shards import ShardWriter, open_shards
 from tokenmill.training.learner import Learner
-from tokenmill.training.loader import Loader, TokenStream
+from tokenmill.training.loader import Loader
 from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.schedules.lr import LearningRateSchedule, ScheduleConfig
+from tokenmill.training.streams import TokenStream
 from tokenmill.training.trainer import run
 from tokenmill.training.trainer_config import TrainerConfig
 

@@ -145,8 +145,8 @@ def test_other_file(tmp_path: Path) -> None:
 
 
 def test_newer_version(tmp_path: Path) -> None:
-    data = GOLDEN[:8] + (3).to_bytes(4, "little") + GOLDEN[12:]
-    with pytest.raises(VersionError, match=r"expected: 1 … 2\n  got: 3"):
+    data = GOLDEN[:8] + (4).to_bytes(4, "little") + GOLDEN[12:]
+    with pytest.raises(VersionError, match=r"expected: 1 … 3\n  got: 4"):
         TokenShard(stored(tmp_path, data))
 
 

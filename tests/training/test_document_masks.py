@@ -14,9 +14,10 @@ from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.layers.delta_net import DeltaNetConfig
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.tokens.shards import open_shards
-from tokenmill.training.loader import Loader, PackedStream, TokenStream
+from tokenmill.training.loader import Loader
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.parallel_model import ParallelModel
+from tokenmill.training.streams import PackedStream, TokenStream
 
 WINDOWED = replace(MODEL, sliding_window=3, full_layers=(1,))
 

@@ -28,8 +28,9 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.shards import ShardWriter, open_shards
-from tokenmill.training.loader import Loader, TokenStream
+from tokenmill.training.loader import Loader
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
+from tokenmill.training.streams import TokenStream
 from tokenmill.training.trainer_config import TrainerConfig
 
 CPU = torch.device("cpu")

@@ -10,7 +10,8 @@ import torch
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.tokens.shards import ShardWriter, TokenShard
-from tokenmill.training.loader import Loader, PackedStream, ShortStream, TokenStream
+from tokenmill.training.loader import Loader
+from tokenmill.training.streams import PackedStream, ShortStream, TokenStream
 
 
 def shard(path: Path, documents: list[list[int]]) -> TokenShard:

@@ -43,6 +43,7 @@ COMMANDS = {
     "report": "write report.json and report.html",
     "inspect": "show what was kept and dropped, by domain; --search",
     "tokens": "show a token shard or a run's examples as text; --verify",
+    "samples": "show the documents of a training's step; --loss",
     "evaluate": "score models on benchmarks; compare models and training runs",
     "generate": "continue or answer prompts with a model",
     "chat": "talk to a model in the terminal",

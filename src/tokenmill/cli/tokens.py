@@ -1,5 +1,6 @@
 """``tokenmill tokens``."""
 
+from dataclasses import asdict
 from typing import Annotated, Any, NamedTuple
 
 import typer
@@ -11,7 +12,8 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.inputs.model_names import open_hub_model, path_or_hub
 from tokenmill.html.units import printable
 from tokenmill.tokens.files import load_tokenizer
-from tokenmill.tokens.shards import TokenShard
+from tokenmill.tokens.provenance import OriginFinder
+from tokenmill.tokens.shards import TokenShard, list_origin_tables
 from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer
 
 __all__: list[str] = []
@@ -53,18 +55,19 @@ def tokens(
     if verify:
         opened.verify()
     decoder = (
-        _load_tokenizer(opened.url, opened.tokenizer_sha256, tokenizer, end_token) if tokenizer else None
+        load_named_tokenizer(opened.url, opened.tokenizer_sha256, tokenizer, end_token) if tokenizer else None
     )
     chosen = range(min(first, len(opened)), min(first + count, len(opened)))
+    origins = OriginFinder(list_origin_tables([opened]))
     value: dict[str, Any] = {
         "documents": len(opened),
         "tokens": opened.num_tokens,
         "vocab_size": opened.vocab_size,
-        "id_bytes": opened.ids.itemsize,
+        "id_bytes": opened.read(0, 0).itemsize,
         "end_id": opened.end_id,
         "has_mask": opened.has_mask,
         "tokenizer": opened.tokenizer_sha256,
-        "shown": [_document(opened, number, decoder) for number in chosen],
+        "shown": [_document(opened, number, decoder, origins) for number in chosen],
     }
     output.show(value, lambda: _print(value, first), quiet="\n".join(one["text"] for one in value["shown"]))
 
@@ -80,7 +83,7 @@ def _open_shard(url: str) -> TokenShard:
     return TokenShard(url)
 
 
-def _load_tokenizer(shard: str, sha256: str, url: str, end_token: str) -> Tokenizer:
+def load_named_tokenizer(shard: str, sha256: str, url: str, end_token: str) -> Tokenizer:
     """The tokenizer.json at a URL, or that of a folder with its companions."""
     end_token = "" if end_token == END_TOKEN else end_token
     url = path_or_hub(url, missing="no tokenizer here")
@@ -104,7 +107,9 @@ def _load_tokenizer(shard: str, sha256: str, url: str, end_token: str) -> Tokeni
     return decoder
 
 
-def _document(shard: TokenShard, number: int, decoder: Tokenizer | None) -> dict[str, Any]:
+def _document(
+    shard: TokenShard, number: int, decoder: Tokenizer | None, origins: OriginFinder
+) -> dict[str, Any]:
     ids = shard.document(number)
     if decoder is None:
         more = " …" if len(ids) > _SHOWN_IDS else ""
@@ -114,7 +119,8 @@ def _document(shard: TokenShard, number: int, decoder: Tokenizer | None) -> dict
     end = int(shard.ends[number])
     counted = shard.counted(end - len(ids), end)
     num_labels = len(ids) if counted is None else int(counted.sum())
-    return {"document": number, "tokens": len(ids), "labels": num_labels, "text": text}
+    origin = asdict(origins.find(shard.origin_tables, number)) if shard.has_provenance else {}
+    return {"document": number, "tokens": len(ids), "labels": num_labels, "text": text, **origin}
 
 
 def _print(value: dict[str, Any], first: int) -> None:
@@ -128,7 +134,10 @@ def _print(value: dict[str, Any], first: int) -> None:
         labels = "" if one["labels"] == one["tokens"] else f", {one['labels']:,} of them labels"
         text = one["text"]
         shown = text if len(text) <= _SHOWN_CHARACTERS else f"{text[:_SHOWN_CHARACTERS]} … ({len(text):,})"
-        print(f"\n--- document {one['document']}: {one['tokens']:,} tokens{labels}\n{shown}")
+        names = "".join(f", {key} {one[key]}" for key in ("id", "source", "url") if one.get(key))
+        print(
+            printable(f"\n--- document {one['document']}: {one['tokens']:,} tokens{labels}{names}\n{shown}")
+        )
 
 
 def _example_files(url: str) -> list[str]:
@@ -152,7 +161,7 @@ def _examples(url: str, tokenizer: str, end_token: str, numbers: range) -> dict[
         raise ConfigError(
             "no tokenizer beside these examples", where=url, fix="--tokenizer RUN/latest/examples/tokenizer"
         )
-    decoder = _load_tokenizer(url, header["tokenizer_sha256"], tokenizer or beside, end_token)
+    decoder = load_named_tokenizer(url, header["tokenizer_sha256"], tokenizer or beside, end_token)
     shown = [
         {"example": number, **each}
         for number, line in zip(numbers, lines[numbers.start :], strict=False)

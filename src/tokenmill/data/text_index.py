@@ -42,6 +42,7 @@ from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.tokens.engine import Encoded
+from tokenmill.tokens.provenance import DocumentOrigin
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["TextShard", "run_index"]
@@ -201,6 +202,13 @@ class TextShard:
     def counted(self, start: int, end: int) -> NDArray[np.bool_] | None:
         """Whether each id in [start, end) counts as a label; None if all do."""
         return self._read_range(start, end, 1) if self._config.loss_spans_key else None
+
+    def find_origin(self, number: int) -> DocumentOrigin:
+        """Return the id, source and URL of a document; raises as ``read``."""
+        self._encoded(number)  # checks that it is still the document that was indexed
+        block = int(self._block[number])
+        document = self._documents_of(block)[int(self._position[number])]
+        return DocumentOrigin(id=document.id, source=self._blocks[block].name, url=document.url)
 
     def _read_range(self, start: int, end: int, which: int) -> NDArray[Any]:
         first = int(np.searchsorted(self.ends, start, side="right"))

@@ -26,6 +26,7 @@ from tokenmill.data.selection.copies import original_id
 from tokenmill.data.tokenizer_report import add_to_report
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Piece, Task, TaskStopped
+from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.plan import SPLITTABLE
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
 from tokenmill.executors.planning.workload import Workload, workload
@@ -33,6 +34,7 @@ from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.tokens import files
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.origins import tokenizer_at
+from tokenmill.tokens.provenance import ProvenanceWriter
 from tokenmill.tokens.shards import ShardOutput
 from tokenmill.tokens.special import END_TOKENS, GENERATION_NAME
 from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer, TrainOptions, train
@@ -132,6 +134,8 @@ class TokenizeConfig:
     """Documents that each shard holds out even if ``heldout_share`` chooses fewer, as it may in a small
     corpus; never more than a tenth of the shard's. The choice then depends on the sharding. A
     ``heldout_share`` of 0 still holds out nothing."""
+    provenance: bool = added(True)
+    """Store the id, source and URL of each document in the token shards, for ``tokenmill samples``."""
 
     def __post_init__(self) -> None:
         check_range(self, "heldout_share", at_least=0, below=1)
@@ -365,6 +369,9 @@ def _source_of(piece: Piece) -> str:
 def _write_shards(
     config: TokenizeConfig, task: Task, tokenizer: Tokenizer, name: str, documents: Iterator[Document]
 ) -> None:
+    # Other bytes after a repair would cost the trainings on an earlier release's shards their checkpoints.
+    has_provenance = config.provenance and JobFolder(task.job_url).revision > 1
+    sources = {piece.file_index: piece.name for piece in task.inputs(config.documents_input)}
     with contextlib.ExitStack() as stack:
         outputs = {}
         for port in ("train", "heldout"):
@@ -375,23 +382,39 @@ def _write_shards(
                 tokenizer_sha256=tokenizer.sha256,
                 end_id=tokenizer.end_id,
                 has_mask=bool(config.loss_spans_key),
+                provenance=ProvenanceWriter(sources) if has_provenance else None,
             )
         batches = encode_documents(task, config, tokenizer, documents)
         for batch, encoded, heldout in choose_heldout(
             batches, config.heldout_share, config.min_heldout_documents
         ):
             mask = label_mask(batch, encoded, config, tokenizer) if config.loss_spans_key else None
-            for port, chosen in (("train", ~heldout), ("heldout", heldout)):
-                selected, lengths = encoded.select(chosen), np.diff(encoded.ends, prepend=0)
-                selected_mask = None if mask is None else mask[np.repeat(chosen, lengths)]
-                outputs[port].add(selected.ids, selected.ends, selected_mask)
+            _add_chosen(outputs["train"], batch, encoded, mask, ~heldout)
+            _add_chosen(outputs["heldout"], batch, encoded, mask, heldout)
         for output in outputs.values():
             output.close()
     for port, output in outputs.items():
         task.counters.add(f"{port}_documents", output.num_documents)
         task.counters.add(f"{port}_tokens", output.num_tokens)
+        task.log.info(
+            "%s: %d tokens, %d bytes of provenance", port, output.num_tokens, output.provenance_bytes
+        )
     rows = [(port, output.num_tokens) for port, output in outputs.items()]
     task.report.bars("Tokens", unit="tokens", rows=rows)
+
+
+def _add_chosen(
+    output: ShardOutput,
+    batch: list[Document],
+    encoded: Encoded,
+    mask: NDArray[np.bool_] | None,
+    chosen: NDArray[np.bool_],
+) -> None:
+    selected = encoded.select(chosen)
+    selected_mask = None if mask is None else mask[np.repeat(chosen, np.diff(encoded.ends, prepend=0))]
+    output.add(selected.ids, selected.ends, selected_mask)
+    if output.provenance:
+        output.provenance.add_documents(list(itertools.compress(batch, chosen.tobytes())))
 
 
 def encode_documents(

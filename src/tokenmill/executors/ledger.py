@@ -14,6 +14,7 @@
       quarantine/          shards that failed too often
       progress/            checkpoints of a gang, shared by its attempts
       curves/              the numbers of every step of a training, for live curves
+      starts.json          the options and the checkpoint that a training began with
       status/              step, loss and times of each attempt of a training
       verdicts/            causes of a gang's failed attempts; see ``nodes.blame``
       now.json             progress message of a running attempt
@@ -30,8 +31,8 @@ scheduler reports.
 import contextlib
 import json
 import os
-from collections.abc import Iterator, Mapping, Sequence, Set
-from dataclasses import asdict, replace
+from collections.abc import Iterator, Mapping, Set
+from dataclasses import asdict
 from functools import cached_property
 from typing import Any
 
@@ -50,12 +51,14 @@ from tokenmill.executors.quota.layout import PER_GROUP, FileLayout, is_reference
 from tokenmill.executors.quota.marks import end_restoring, refuse_released
 from tokenmill.executors.quota.release import release_ready
 from tokenmill.executors.secrets import Redactor
-from tokenmill.executors.sources import Source, differences, digest_of, recorded_source
+from tokenmill.executors.sources import Source, digest_of, files_of_parts, recorded_source
 
 __all__ = ["FORMAT", "JobFolder", "input_files"]
 
 FORMAT = 2
 """Version of the files in a job's folder. A job that was begun in format 1 keeps the paths of that."""
+_REVISION = 2
+"""Grows when an entry writes other bytes for the same identity. 2: token shards have provenance."""
 
 
 class JobFolder:
@@ -102,6 +105,7 @@ class JobFolder:
         record = {
             "format": FORMAT,
             "tokenmill": tokenmill.__version__,
+            "revision": _REVISION,
             "identity": identity,
             "job": json.loads(storage.dump_json(job.recorded())),
             "sources": {
@@ -119,6 +123,7 @@ class JobFolder:
                     fix="use another run folder, or remove this one",
                 )
             record["first_format"] = self._first_format
+            record["revision"] = self.revision
         self._write_record(record)
 
     def _write_record(self, record: Mapping[str, Any]) -> None:
@@ -149,6 +154,11 @@ class JobFolder:
                 fix="run it with the version of tokenmill that wrote it, or start a new run folder",
             )
         return dict(record)
+
+    @property
+    def revision(self) -> int:
+        """The revision of outputs that the job began with, so that a repair writes the same bytes again."""
+        return int(self.record.get("revision", 1)) if storage.exists(self.at("job.yaml")) else _REVISION
 
     @property
     def _first_format(self) -> int:
@@ -564,21 +574,8 @@ def input_files(source: Source, name: str, run_url: str = "") -> list[InputFile]
     if source.folder:
         return _parent_files(source)
     if source.parts:
-        return _files_of_parts(source.parts, name, run_url)
+        return files_of_parts(source.parts, lambda part: input_files(part, name, run_url))
     return files_of_paths(source.paths, name, run_url)
-
-
-def _files_of_parts(parts: Sequence[Source], name: str, run_url: str) -> list[InputFile]:
-    """Files of all parts; if there are several, each part has a folder in the logical names."""
-    ports = [f"{part.folder.rpartition('-')[0]}/{part.port}" for part in parts if part.folder]
-    labels = [*differences(ports), "paths"]  # only the last part may be paths
-    renamed = []
-    for part, label in zip(parts, labels, strict=False):
-        files = input_files(part, name, run_url)
-        short = [file.name.removeprefix(f"{part.port}/" if part.folder else "") for file in files]
-        names = [f"{label}/{each}" for each in short] if len(parts) > 1 else short
-        renamed += [replace(file, name=each) for file, each in zip(files, names, strict=True)]
-    return sorted(renamed, key=lambda file: file.name)
 
 
 def _parent_files(source: Source) -> list[InputFile]:

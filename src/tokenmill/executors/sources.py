@@ -1,8 +1,8 @@
 """Sources of a job's inputs, and the logical names of their files."""
 
 import hashlib
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill import storage
@@ -57,6 +57,21 @@ def differences(paths: Sequence[str]) -> list[str]:
             for parts in split:
                 del parts[end]
     return ["/".join(parts) for parts in split]
+
+
+def files_of_parts(
+    parts: Sequence[Source], list_files: Callable[[Source], list[InputFile]]
+) -> list[InputFile]:
+    """Files of all parts; if there are several, each part has a folder in the logical names."""
+    ports = [f"{part.folder.rpartition('-')[0]}/{part.port}" for part in parts if part.folder]
+    labels = [*differences(ports), "paths"]  # only the last part may be paths
+    renamed = []
+    for part, label in zip(parts, labels, strict=False):
+        files = list_files(part)
+        short = [file.name.removeprefix(f"{part.port}/" if part.folder else "") for file in files]
+        names = [f"{label}/{each}" for each in short] if len(parts) > 1 else short
+        renamed += [replace(file, name=each) for file, each in zip(files, names, strict=True)]
+    return sorted(renamed, key=lambda file: file.name)
 
 
 def short_names(urls: Sequence[str]) -> dict[str, str]:

@@ -32,7 +32,8 @@ from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.tokens.mixture import key_of, permutation
-from tokenmill.tokens.shards import ShardOutput, TokenShard, open_shards
+from tokenmill.tokens.provenance import MergedChunk, ProvenanceWriter
+from tokenmill.tokens.shards import ShardOutput, ShardSink, TokenShard, open_shards
 from tokenmill.values import check_range
 
 __all__ = ["ShardMergeConfig", "run", "run_chunks", "run_order"]
@@ -104,6 +105,7 @@ class _Header:
     tokenizer_sha256: str
     end_id: int
     has_mask: bool
+    has_provenance: bool = values.added(False)
 
 
 @ports(lambda config: Ports(needs=(config.input,), gives=(_CHUNKS,)))
@@ -126,7 +128,7 @@ def run_chunks(config: ShardMergeConfig, task: Task) -> None:
             line = {"name": piece.name, "bytes": piece.num_bytes, "last": last, "tokens": tokens}
             has_end = shard.end_id is not None or len(shard) > 0
             file.write(
-                orjson.dumps(line | {"header": asdict(_header_of([shard])), "has_end": has_end}) + b"\n"
+                orjson.dumps(line | {"header": values.plain(_header_of([shard])), "has_end": has_end}) + b"\n"
             )
             task.counters.add("merge/chunks", len(last))
 
@@ -152,7 +154,7 @@ def run_order(config: ShardMergeConfig, task: Task) -> None:
             starts += (low + np.flatnonzero(np.diff(slots, prepend=last_slot))).tolist()
             num_tokens, last_slot = int(ends[-1]), int(slots[-1])
             file.write(rows.astype("<i8", copy=False).data)
-    order = {"header": asdict(header), "shards": digest, "starts": [*(starts or [0]), total]}
+    order = {"header": values.plain(header), "shards": digest, "starts": [*(starts or [0]), total]}
     with task.output("order/order.json") as file:
         file.write(storage.dump_json(_settings(config, _ORDER_SETTINGS) | order))
 
@@ -182,13 +184,21 @@ def run(config: ShardMergeConfig, task: Task) -> None:
     for number in range(task.shard.index, len(starts) - 1, task.num_shards):
         rows = rows_of(starts[number], starts[number + 1])
         with task.output(f"{config.port}/{number:05d}.tokens") as file:
-            output = ShardOutput(file, **asdict(header))
+            output = _open_output(file, header, pieces[number :: len(starts) - 1])
             _copy(pieces, rows, config, output)
             output.close()
         task.counters.add("merge/shards", 1)
         task.counters.add("merge/documents", output.num_documents)
         task.counters.add("merge/tokens", output.num_tokens)
         task.tell(f"shard {number + 1} of {len(starts) - 1}")
+
+
+def _open_output(file: ShardSink, header: _Header, hosted: Sequence[Piece]) -> ShardOutput:
+    """Begin an output that also stores the provenance of some inputs, so that these may be removed."""
+    tables = (table for piece in hosted for table in TokenShard(piece.url).origin_tables)
+    options = asdict(header)
+    provenance = ProvenanceWriter(copied=tables) if options.pop("has_provenance") else None
+    return ShardOutput(file, **options, provenance=provenance)
 
 
 def document_order(shard: TokenShard, name: str, config: ShardMergeConfig) -> Array:
@@ -278,6 +288,7 @@ def _survey(lines: Iterable[dict[str, Any]]) -> tuple[_Header, str, int]:
     """Header of the outputs, digest of the token shards, and number of their chunks."""
     first: dict[str, Any] = {}
     files, end_ids, has_mask, total = [], list[int](), False, 0
+    has_provenance = False
     for line in lines:
         own = line["header"]
         first = first or own
@@ -292,7 +303,9 @@ def _survey(lines: Iterable[dict[str, Any]]) -> tuple[_Header, str, int]:
         files.append((line["name"], line["bytes"]))
         end_ids = end_ids or ([own["end_id"]] if line["has_end"] else [])
         has_mask, total = has_mask or own["has_mask"], total + len(line["last"])
-    header = _Header(**first | {"end_id": end_ids[0] if end_ids else 0, "has_mask": has_mask})
+        has_provenance |= own.get("has_provenance", False)
+    of_all = {"end_id": end_ids[0] if end_ids else 0, "has_mask": has_mask, "has_provenance": has_provenance}
+    header = _Header(**first | of_all)
     return header, _digest(files), total
 
 
@@ -359,8 +372,8 @@ def _stored_order(task: Task, config: ShardMergeConfig) -> _Order:
     return _Header(**order["header"]), order["starts"], rows_of
 
 
-_Part = tuple[NDArray[Any], Array, NDArray[np.bool_] | None]
-"""Ids of a chunk, the ends of its documents, and its mask."""
+_Part = tuple[NDArray[Any], Array, NDArray[np.bool_] | None, MergedChunk]
+"""Ids of a chunk, the ends of its documents, its mask, and its origin."""
 
 
 def _copy(pieces: Sequence[Piece], rows: Array, config: ShardMergeConfig, output: ShardOutput) -> None:
@@ -373,7 +386,11 @@ def _copy(pieces: Sequence[Piece], rows: Array, config: ShardMergeConfig, output
             fetched = _fetch(pieces[int(batch[chunks[0], 0])], batch[chunks], config)
             parts.update(zip(chunks.tolist(), fetched, strict=True))
         for chunk in range(len(batch)):
-            output.add(*parts.pop(chunk))
+            ids, ends, mask, origin = parts.pop(chunk)
+            output.add(ids, ends, mask)
+            if output.provenance:
+                output.provenance.add_chunk(origin)
+            del ids, mask  # these views would keep a shard's part of this batch while the next is fetched
 
 
 def _runs(items: Array, keys: Array) -> list[Array]:
@@ -385,17 +402,21 @@ def _fetch(piece: Piece, rows: Array, config: ShardMergeConfig) -> Iterator[_Par
     """Some chunks of one shard."""
     shard, gap = TokenShard(piece.url), _LOCAL_GAP if storage.is_local(piece.url) else _REMOTE_GAP
     documents = np.concatenate([np.arange(first, last) for first, last in rows[:, 1:3].tolist()])
-    if config.shuffle_documents:
-        documents = permutation(len(shard), key_of(config.seed, "documents", piece.name), documents)
+    key = key_of(config.seed, "documents", piece.name) if config.shuffle_documents else None
+    if key is not None:
+        documents = permutation(len(shard), key, documents)
+    digest = shard.origin_tables[0].digest if shard.has_provenance else ""
     stored = shard.ends
     starts = np.where(documents > 0, stored[documents - 1].astype(np.int64), 0)
     spans = np.stack([starts, stored[documents].astype(np.int64)], axis=1)
     ids = _gather(shard.read, spans, gap)
     mask = _gather(functools.partial(_label_mask, shard), spans, gap) if shard.has_mask else None
     low = 0
-    for ends in np.split(np.cumsum(spans[:, 1] - starts), np.cumsum(rows[:-1, 2] - rows[:-1, 1])):
+    chunk_ends = np.split(np.cumsum(spans[:, 1] - starts), np.cumsum(rows[:-1, 2] - rows[:-1, 1]))
+    for ends, (first, last) in zip(chunk_ends, rows[:, 1:3].tolist(), strict=True):
+        origin = MergedChunk(digest, len(shard), key, first, last)
         high = int(ends[-1])
-        yield ids[low:high], ends - low, None if mask is None else mask[low:high]
+        yield ids[low:high], ends - low, None if mask is None else mask[low:high], origin
         low = high
 
 
@@ -426,6 +447,7 @@ def _header_of(shards: Sequence[TokenShard]) -> _Header:
         tokenizer_sha256=shards[0].tokenizer_sha256,
         end_id=_end_id(shards),
         has_mask=any(shard.has_mask for shard in shards),
+        has_provenance=any(shard.has_provenance for shard in shards),
     )
 
 

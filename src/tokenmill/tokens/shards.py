@@ -1,9 +1,9 @@
 """Token shards: ids of many documents in one file, read through a memory map or by ranges.
 
-Version 2, little endian:
+Versions 2 and 3, little endian:
 
     0    magic           8 bytes   TMTOKENS
-    8    version         uint32    2
+    8    version         uint32    3 with provenance, else 2
     12   id_bytes        uint32    2 if vocab_size ≤ 65536, else 4
     16   vocab_size      uint64
     24   end_id          uint64    the id that ends every document
@@ -12,8 +12,9 @@ Version 2, little endian:
     128  ids             num_tokens · id_bytes, then zeros up to a multiple of 8
     …    ends            num_documents · uint64: one past the last id of each document
     …    mask            if flags & 1: a bit per id, lowest first, 1 if it counts as a label; zeros up to 8
+    …    provenance      if flags & 2: the id, source and URL of each document
     …    footer          num_documents uint64, num_tokens uint64, flags uint32, CRC-32 of all before
-                         (uint32), 8 zeros, magic TMTOKEND
+                         (uint32), bytes of the provenance uint64, magic TMTOKEND
 
 Version 1 is read as well: it has no end_id, mask and footer; num_documents, num_tokens, vocab_size are at 16.
 ``open_shards`` also opens the token files of Megatron, OLMo and datatrove; see ``foreign.py``.
@@ -23,7 +24,7 @@ import contextlib
 import functools
 import struct
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 import numpy as np
@@ -34,6 +35,7 @@ from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
 from tokenmill.object_store.names import FileRange
 from tokenmill.tokens.foreign import SHARD_MAGIC, Declaration, is_foreign, read_array, split_input
 from tokenmill.tokens.foreign_ids import ForeignIds
+from tokenmill.tokens.provenance import OriginTable, ProvenanceWriter, read_tables
 from tokenmill.tokens.ranges import map_reads, open_ranges
 
 __all__ = [
@@ -42,21 +44,26 @@ __all__ = [
     "TokenShard",
     "TokenSource",
     "check_tokenizer",
+    "document_at",
     "document_borders",
+    "list_origin_tables",
     "open_shards",
     "read_footers",
     "read_vocab_size",
 ]
 
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
+_PLAIN_VERSION = 2
+"""Shards without provenance keep the bytes that earlier releases write and read."""
 
 _MAGIC = SHARD_MAGIC
 _FOOTER_MAGIC = b"TMTOKEND"
 _HEADER = struct.Struct("<8sIIQQ32s64x")
 _HEADER_1 = struct.Struct("<8sIIQQQ32s56x")
-_FOOTER = struct.Struct("<QQII8x8s")
+_FOOTER = struct.Struct("<QQIIQ8s")
 _SMALL_VOCAB = 1 << 16
 _HAS_MASK = 1
+_HAS_PROVENANCE = 2
 _CHECKED_BYTES = 1 << 24
 _MAX_REMOTE_HEADS = 64
 """Of more shards in a store, each head is read with the first ids: that halves the requests of a start."""
@@ -104,15 +111,26 @@ class ShardOutput:
         tokenizer_sha256: identity of the tokenizer: SHA-256 in hexadecimal.
         end_id: id that ends each document.
         has_mask: store which ids count as labels.
+        provenance: stored too; the caller adds the same documents to it.
 
     Attributes:
         num_tokens: ids added so far, end tokens included.
         num_documents: documents added so far.
+        provenance_bytes: size of the provenance, once the shard is closed.
     """
 
     def __init__(
-        self, file: ShardSink, *, vocab_size: int, tokenizer_sha256: str, end_id: int, has_mask: bool = False
+        self,
+        file: ShardSink,
+        *,
+        vocab_size: int,
+        tokenizer_sha256: str,
+        end_id: int,
+        has_mask: bool = False,
+        provenance: ProvenanceWriter | None = None,
     ) -> None:
+        self.provenance = provenance
+        self.provenance_bytes = 0
         self._file, self._vocab_size, self._has_mask = file, vocab_size, has_mask
         self._dtype = np.dtype("<u2" if vocab_size <= _SMALL_VOCAB else "<u4")
         self._ends: list[NDArray[Any]] = []
@@ -120,7 +138,8 @@ class ShardOutput:
         self._carry = np.zeros(0, bool)  # mask bits that do not fill a byte yet
         self.num_tokens, self.num_documents, self._crc = 0, 0, 0
         sha256 = bytes.fromhex(tokenizer_sha256)
-        self._put(_HEADER.pack(_MAGIC, FORMAT_VERSION, self._dtype.itemsize, vocab_size, end_id, sha256))
+        version = FORMAT_VERSION if provenance else _PLAIN_VERSION
+        self._put(_HEADER.pack(_MAGIC, version, self._dtype.itemsize, vocab_size, end_id, sha256))
 
     def add(self, ids: NDArray[Any], ends: NDArray[Any], mask: NDArray[np.bool_] | None = None) -> None:
         """Add concatenated documents.
@@ -153,7 +172,7 @@ class ShardOutput:
         self.num_documents += len(ends)
 
     def close(self) -> None:
-        """Write document ends, mask and footer."""
+        """Write document ends, mask, provenance and footer."""
         self._put(bytes(-self.num_tokens * self._dtype.itemsize % 8))
         for ends in self._ends:
             self._put(ends.tobytes())
@@ -161,8 +180,15 @@ class ShardOutput:
             mask = b"".join(part.tobytes() for part in self._mask)
             mask += np.packbits(self._carry, bitorder="little").tobytes()
             self._put(mask + bytes(-len(mask) % 8))
-        flags = _HAS_MASK if self._has_mask else 0
-        self._file.write(_FOOTER.pack(self.num_documents, self.num_tokens, flags, self._crc, _FOOTER_MAGIC))
+        for data in self.provenance.finish(self.num_documents) if self.provenance else ():
+            self._put(data)
+            self.provenance_bytes += len(data)
+        flags = (_HAS_MASK if self._has_mask else 0) | (_HAS_PROVENANCE if self.provenance else 0)
+        self._file.write(
+            _FOOTER.pack(
+                self.num_documents, self.num_tokens, flags, self._crc, self.provenance_bytes, _FOOTER_MAGIC
+            )
+        )
 
     def _put(self, data: Any) -> None:
         self._file.write(data)
@@ -235,6 +261,7 @@ class TokenShard:
     Attributes:
         vocab_size: number of token ids.
         end_id: id that ends each document; None in a shard of version 1.
+        has_provenance: whether it records where its documents are from.
         tokenizer_sha256: identity of the tokenizer: SHA-256 in hexadecimal.
     """
 
@@ -255,26 +282,29 @@ class TokenShard:
         end_id: int | None = None
         crc: int | None = None
         flags, footer_bytes = 0, 0
+        provenance_bytes = 0
         if version == 1:
             _, _, id_bytes, num_documents, num_tokens, vocab_size, sha256 = _HEADER_1.unpack(head)
         else:
             _, _, id_bytes, vocab_size, end_id, sha256 = _HEADER.unpack(head)
             is_short = self._file.num_bytes < _HEADER.size + _FOOTER.size
             self._raise_if_damaged(is_short or self._file.tail[-8:] != _FOOTER_MAGIC, 0)
-            num_documents, num_tokens, flags, crc, _ = _FOOTER.unpack(self._file.tail)
+            num_documents, num_tokens, flags, crc, provenance_bytes, _ = _FOOTER.unpack(self._file.tail)
             footer_bytes = _FOOTER.size
         self._raise_if_damaged(id_bytes not in (2, 4), 0)
         ids_end = _HEADER.size + num_tokens * id_bytes
         self._ends_start: int = ids_end + -ids_end % 8
         self._mask_start: int = self._ends_start + 8 * num_documents
         mask_bytes = -(-num_tokens // 64) * 8 if flags & _HAS_MASK else 0
-        expected = self._mask_start + mask_bytes + footer_bytes
+        self._provenance_start: int = self._mask_start + mask_bytes
+        expected = self._provenance_start + provenance_bytes + footer_bytes
         self._raise_if_damaged(self._file.num_bytes != expected, expected)
         self._head: bytes = head
         self._dtype = np.dtype(f"<u{id_bytes}")
         self._num_documents, self._num_tokens, self._crc = int(num_documents), int(num_tokens), crc
         self.end_id: int | None = end_id
         self.has_mask = bool(flags & _HAS_MASK)
+        self.has_provenance = bool(flags & _HAS_PROVENANCE)
         self.vocab_size: int = vocab_size
         self.tokenizer_sha256: str = sha256.hex()
 
@@ -341,6 +371,15 @@ class TokenShard:
         stored = self._view(self._mask_start + start // 8, self._mask_start + -(-end // 8))
         return np.unpackbits(stored, bitorder="little")[start % 8 : start % 8 + end - start].astype(bool)
 
+    @functools.cached_property
+    def origin_tables(self) -> list[OriginTable]:
+        """The tables of its provenance, if it has any, for an ``OriginFinder``."""
+        if not self.has_provenance:
+            return []
+        # Not self._view, which would make a cycle, and so keep the file mapped after the shard's last use.
+        end = self._file.num_bytes - _FOOTER.size
+        return read_tables(self.url, self._file.view, self._provenance_start, end)
+
     def verify(self) -> None:
         """Read the whole file and check its checksum and document ends.
 
@@ -375,6 +414,7 @@ class _ForeignShard(TokenShard):
         self.tokenizer_sha256 = declared.tokenizer_sha256
         self.end_id = declared.end_id
         self.has_mask = self.foreign.layout.mask is not None
+        self.has_provenance = False
         self._num_tokens = self.foreign.layout.num_tokens
 
     def __len__(self) -> int:
@@ -420,7 +460,7 @@ def document_borders(source: TokenSource, start: int, end: int) -> NDArray[np.in
     """Borders of the documents that hold the ids [start, end): the first one's start, then all their ends."""
     if isinstance(source, _ForeignShard) and source.foreign.layout.read_ends is None:
         return source.foreign.find_borders(start, end)
-    first, last = _document_at(source, start), _document_at(source, end - 1)
+    first, last = document_at(source, start), document_at(source, end - 1)
     borders = _ends(source, max(0, first - 1), last + 1).astype(np.int64)
     return borders if first else np.concatenate([np.zeros(1, np.int64), borders])
 
@@ -429,7 +469,7 @@ def _ends(source: TokenSource, first: int, last: int) -> NDArray[Any]:
     return source.read_ends(first, last) if isinstance(source, TokenShard) else source.ends[first:last]
 
 
-def _document_at(source: TokenSource, position: int) -> int:
+def document_at(source: TokenSource, position: int) -> int:
     """Number of the document with an id. An interpolation search, as each read may be a request."""
     low, high, low_token, high_token = 0, count_documents(source), 0, source.num_tokens
     num_tries = 0
@@ -445,6 +485,26 @@ def _document_at(source: TokenSource, position: int) -> int:
         else:
             low, high = first, first + _SEARCHED_ENDS
     return low + int(np.searchsorted(_ends(source, low, high), np.uint64(position), side="right"))
+
+
+def list_origin_tables(shards: Sequence[TokenShard]) -> Iterator[OriginTable]:
+    """Yield the tables of some shards, then those of the shards beside them, which may be of their merge."""
+
+    def read_other(url: str) -> list[OriginTable]:
+        with contextlib.suppress(InputError, FormatError, VersionError):  # such as a dead attempt's file
+            return TokenShard(url).origin_tables
+        return []
+
+    urls = {storage.absolute(shard.url) for shard in shards if shard.has_provenance}
+    is_remote = not all(map(storage.is_local, urls))
+    for tables in map_reads(lambda shard: shard.origin_tables, shards, is_remote=is_remote):
+        yield from tables
+    for folder in sorted({url.rpartition("/")[0] for url in urls}):
+        beside = {
+            storage.join(folder, name) for name in storage.list_names(folder) if name.endswith(".tokens")
+        }
+        for tables in map_reads(read_other, sorted(beside - urls), is_remote=is_remote):
+            yield from tables
 
 
 def read_footers(urls: Sequence[str]) -> dict[str, FileRange]:

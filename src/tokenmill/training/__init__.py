@@ -4,13 +4,13 @@
        ▼
     training_loop ──►  gang, training_data, auto_options, checkpointing/, hook, monitoring/
        ▼
-    learner       ──►  loader, schedules/, then gradient reduction and optimization/
+    learner       ──►  loader, streams, schedules/, then gradient reduction and optimization/
        ▼
     parallel_model     forward and backward passes, through parallel.pipeline_parallel
 
 ``planning`` predicts speed and memory; ``scaling`` finds the best training for a budget, and ``mixing`` the
 best data mixture, with short runs of ``trial``. The other entries are on_the_fly, sizing, sweep, and
-pretrained and average in checkpointing.
+pretrained and average in checkpointing. ``samples`` leads from a step back to its documents.
 
 >>> from tokenmill.training.schedules.lr import LearningRateSchedule, learning_rate
 >>> schedule = LearningRateSchedule(shape="cosine", peak=1e-3, warmup_tokens=100, total_tokens=1000)

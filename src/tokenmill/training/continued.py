@@ -37,6 +37,7 @@ from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.planning.sizing import with_chosen
 from tokenmill.training.planning.spec import resolve_spec
 from tokenmill.training.planning.text_size import estimate_tokens
+from tokenmill.training.samples.skipping import SKIP_OPTIONS
 from tokenmill.training.schedules.batch import parse_tokens
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
@@ -248,12 +249,18 @@ def _read_last_state(folder: JobFolder) -> State | None:
 
 
 def _find_twins(job: Job, url: str, sources: Mapping[str, Source]) -> list[JobFolder]:
-    """Return the other folders of a job that differ from it only in their number of ranks."""
+    """Return the other folders of a job that differ from it only in their ranks and skipped steps."""
     parent, _, own_name = url.rpartition("/")
     names = [name for name in storage.list_names(parent) if name.rpartition("-")[0] == job.name]
     folders = [JobFolder(storage.join(parent, name)) for name in names if name != own_name]
     begun = [folder for folder in folders if folder.num_shards() is not None]
-    return [folder for folder in begun if (folder.job.config, folder.sources) == (job.config, sources)]
+    return [
+        folder for folder in begun if (_unskipped(folder.job), folder.sources) == (_unskipped(job), sources)
+    ]
+
+
+def _unskipped(job: Job) -> dict[str, Any]:
+    return {**job.config, "trainer": {**job.config.get("trainer", {}), **dict.fromkeys(SKIP_OPTIONS)}}
 
 
 def _report_choice(trainer: TrainerConfig, task: Task) -> None:

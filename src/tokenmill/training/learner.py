@@ -29,6 +29,7 @@ from tokenmill.training.optimization.mup import factors_to_compose, optimizer_fo
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.optimization.update import GuardedOptimizer
 from tokenmill.training.parallel_model import ParallelModel
+from tokenmill.training.samples.skipping import SkippedData
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import LearningRateSchedule, learning_rate
 from tokenmill.training.trainer_config import TrainerConfig
@@ -61,10 +62,14 @@ class StepResult:
     """The ``own_seconds`` of all ranks, in rank order."""
     terms: Mapping[str, float] = field(default_factory=dict)
     """With custom losses, the mean of each and of the cross-entropy."""
+    is_left_out: bool = False
+    """The user has named the step or its data, so nothing was computed: loss and norm are NaN."""
 
     @property
     def skip_reason(self) -> str:
         """The reason for the verdict ``skip``."""
+        if self.is_left_out:
+            return "skip_steps or skip_samples names it"
         if math.isfinite(self.loss) and math.isfinite(self.gradient_norm):
             return f"loss {self.loss:.4f} or gradient norm {self.gradient_norm:.3f} is an outlier"
         return "loss or gradient is not finite"
@@ -99,6 +104,8 @@ class Learner:
 
     Attributes:
         objective: custom losses; None: the cross-entropy alone.
+        skipped: the steps to leave out.
+        refused: each step that the guard has not taken, with its samples; the caller may clear the list.
     """
 
     def __init__(
@@ -129,6 +136,8 @@ class Learner:
         )
         self.optimizer = self._guarded.optimizer
         self.objective: Objective | None = None
+        self.skipped = SkippedData()
+        self.refused: list[tuple[int, range]] = []
         self._skipped_samples = 0
 
     def start(self, task: Task, *, has_new_tokens: bool) -> None:
@@ -157,6 +166,9 @@ class Learner:
             TrainingError: too many bad steps in a row.
             GangError: a rank is lost.
         """
+        samples = range(self.next_sample(step - 1), self.next_sample(step))
+        if self.skipped.holds(step, samples):
+            return self._leave_out(step, stop=stop, save=save, own_seconds=own_seconds)
         clock = StepClock()
         batches = self._batches(step)
         clock.mark("data")
@@ -172,10 +184,12 @@ class Learner:
         consumed_tokens = self._batch_schedule.step(step).consumed_tokens
         rate = learning_rate(self._schedule, consumed_tokens)
         decay = self._config.weight_decay_after(consumed_tokens, self._schedule.total_tokens)
+        self.refused.append((step, samples))  # in advance, since the guard may raise
         verdict, norm = self._guarded.step(
             step, loss=agreed.loss, learning_rate=rate, weight_decay=decay, bad_ranks=agreed.bad_ranks
         )
         if verdict == "take":
+            self.refused.pop()
             self.model.share_update(overlap=overlap)
         clock.mark("optimizer")
         loads = [experts.finish_step(moves=verdict == "take") for experts in self.model.experts()]
@@ -191,6 +205,22 @@ class Learner:
             expert_loads=tuple(loads),
             seconds=clock.seconds,
             terms=self._reduce_terms(num_valid),
+        )
+
+    def _leave_out(self, step: int, *, stop: bool, save: bool, own_seconds: float) -> StepResult:
+        """Pass over a step; the ranks must still agree on a stop or a save."""
+        no_loss = torch.zeros((), dtype=torch.float64, device=self.model.device)
+        agreed = self._reduce_loss(no_loss, 1, stop=stop, save=save, own_seconds=own_seconds)
+        return StepResult(
+            loss=math.nan,
+            gradient_norm=math.nan,
+            learning_rate=learning_rate(self._schedule, self._batch_schedule.step(step).consumed_tokens),
+            num_valid=0,
+            stop=agreed.stop,
+            save=agreed.save,
+            own_seconds=agreed.own_seconds,
+            verdict="skip",
+            is_left_out=True,
         )
 
     def _reduce_terms(self, num_valid: int) -> dict[str, float]:
@@ -328,6 +358,7 @@ def build_learner(
         schedule=config.learning_rates(),
         guard=config.guard,
     )
+    learner.skipped = SkippedData.parse(vars(config))
     if config.losses:
         learner.objective = Objective(config.losses, config.cross_entropy_weight, world.device)
     return learner

@@ -14,6 +14,7 @@ from tokenmill.training.monitoring.trackers import TrackerKind
 from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.samples.skipping import SkippedData
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import LearningRateSchedule, ScheduleConfig
 from tokenmill.training.schedules.mixture import Share, mixture_stages
@@ -152,6 +153,11 @@ class TrainerConfig:
     """Write checkpoints in a background thread, from a copy in host memory."""
     guard: GuardConfig = field(default_factory=GuardConfig)
     """Handling of non-finite steps, outliers and loss spikes."""
+    skip_steps: int | str | tuple[int | str, ...] = added("")
+    """Steps whose data is not trained on, as in ``50,60-62``; all other steps keep theirs. A training to
+    which this is added continues from its last checkpoint before them."""
+    skip_samples: int | str | tuple[int | str, ...] = added("")
+    """The same for every step with one of these samples, whose numbers no rollback changes."""
     log_every_steps: int = 10
     """Steps between two log lines."""
     profile_steps: str = ""
@@ -227,6 +233,7 @@ class TrainerConfig:
                 got=str(self.cross_entropy_weight),
             )
         parse_step_range(self.profile_steps)
+        SkippedData.parse(vars(self))
         mixture_stages(self.mixture, seq_len=self.seq_len)
         self.learning_rates()
 

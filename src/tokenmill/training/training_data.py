@@ -19,15 +19,14 @@ from tokenmill.training.bigram_init import Bigrams, load_bigrams
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.checkpointing.start_model import find_start_model
 from tokenmill.training.learner import Learner
-from tokenmill.training.loader import Loader, PackedStream, ShortStream, Stream, TokenStream
+from tokenmill.training.loader import Loader, Stream
 from tokenmill.training.schedules.mixture import mixture_stages
+from tokenmill.training.streams import IN_BLOCKS, ShortStream, TokenStream, build_stream
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.values import plain
 
 __all__ = ["TrainingData", "gather_footers", "shared_shards"]
 
-_IN_BLOCKS = "packs_in_blocks"
-"""Counter of a checkpoint: whether best_fit packs large inputs in blocks. Earlier releases never did."""
 _MIN_SHARED_SHARDS = 64
 _BIGRAM_WINDOW, _MAX_BIGRAM_TOKENS = 16_384, 25_000_000
 
@@ -149,12 +148,12 @@ class TrainingData:
 
     def counters(self) -> dict[str, Any]:
         """Values for a checkpoint, which ``follow`` reads."""
-        return {_IN_BLOCKS: self._in_blocks} if self._config.packing == "best_fit" else {}
+        return {IN_BLOCKS: self._in_blocks} if self._config.packing == "best_fit" else {}
 
     def follow(self, state: State) -> None:
         """Keep the order of samples of the training that wrote a checkpoint."""
         packings = {self._config.packing, state.extra.get("config", {}).get("packing")}
-        if packings != {"best_fit"} or state.extra["counters"].get(_IN_BLOCKS) or not self._in_blocks:
+        if packings != {"best_fit"} or state.extra["counters"].get(IN_BLOCKS) or not self._in_blocks:
             return
         self._in_blocks = False
         if any(is_large(files, self._config.seq_len) for files in (*self._sources.values(), self._heldout)):
@@ -166,12 +165,7 @@ class TrainingData:
         return {name: self._stream(shards) for name, shards in self._sources.items()}
 
     def _stream(self, shards: Sequence[TokenSource]) -> Stream:
-        seq_len = self._config.seq_len
-        if self._config.packing == "cut":
-            return TokenStream(
-                shards, seq_len=seq_len, mask_document_starts=self._config.mask_document_starts
-            )
-        return PackedStream(shards, seq_len=seq_len, in_blocks=self._in_blocks and is_large(shards, seq_len))
+        return build_stream(shards, vars(self._config), in_blocks=self._in_blocks)
 
     def _heldout_stream(self, shards: Sequence[TokenSource]) -> Stream:
         """The held-out text in whole sequences, or padded if it is shorter than one."""

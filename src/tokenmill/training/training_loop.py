@@ -57,6 +57,8 @@ from tokenmill.training.monitoring.watch import Watch
 from tokenmill.training.optimization.update import CURRENT_RULES
 from tokenmill.training.parallel_config import check
 from tokenmill.training.planning.auto_options import resolve_auto
+from tokenmill.training.samples.advice import advising_on_data
+from tokenmill.training.samples.starts import TrainingStart, record_start
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import learning_rate
 from tokenmill.training.trainer_config import TrainerConfig
@@ -198,7 +200,8 @@ class _TrainingLoop:
         with self._profiler.step(step), self._task.doing("step", f"step {step}"):
             stop = self._task.stop_requested()
             save, own_seconds, _ = self._watch.begin_step()
-            with self._world.everyone.own_time.working():
+            advising = advising_on_data(self._task, self._learner.skipped, self._learner.refused)
+            with self._world.everyone.own_time.working(), advising:
                 return self._learner.learn(
                     step, stop=stop, overlap=overlap, save=save, own_seconds=own_seconds
                 )
@@ -216,7 +219,7 @@ class _TrainingLoop:
         # A spike without a checkpoint to return to is a skipped step, which may be due for a save.
         if result.verdict == "skip" and self._task.rank == 0:
             self._task.log.warning("step %d skipped: %s", step, result.skip_reason)
-        num_tokens = self._batches.step(step).batch_size * config.seq_len
+        num_tokens = 0 if result.is_left_out else self._batches.step(step).batch_size * config.seq_len
         self._tokens_since += num_tokens
         self._seconds_since += seconds
         self._watch.end_step(step, loss=result.loss, num_tokens=num_tokens, seconds=seconds)
@@ -291,14 +294,15 @@ class _TrainingLoop:
         point = {
             "consumed_tokens": self._batches.consumed_tokens(step),
             "first_sample": self._learner.next_sample(step) - self._batches.step(step).batch_size,
-            "loss": result.loss,
-            "gradient_norm": result.gradient_norm,
+            "loss": None if result.is_left_out else result.loss,
+            "gradient_norm": None if result.is_left_out else result.gradient_norm,
             "learning_rate": result.learning_rate,
         }
         self._watch.status.add_point(step, {**record, **point})
 
     def _save(self, step: int) -> None:
         self._saved_step = step
+        self._learner.refused.clear()  # to skip them would undo this checkpoint
         counters = self._learner.counters() | self._data.counters() | self._comparison.counters()
         counters |= self._callbacks.counters()
         counters |= {ANCESTORS: list(self._ancestors)} if self._ancestors else {}
@@ -389,19 +393,27 @@ class _TrainingLoop:
             if previous is not None:
                 self._task.log.warning("starting from scratch: %s", previous.advice(self._task.job))
             self._data.initialise(self._learner)
-            return 0
+            return self._record_start(0, "")
         opened = checkpoint.open_pieces(pieces)
         if previous is not None:
             self._task.log.warning("starting from the input checkpoint: %s", previous.advice(self._task.job))
         held = self._learner.held()
         if self._config.start == "state":
-            return self._branch(opened, held)
+            return self._record_start(self._branch(opened, held), opened.url)
         check_places(opened)
         load_weights(opened, held)
         self._learner.optimizer.refresh()
         load_masters(opened, held)
         self._task.log.info("starting from the weights of %s", opened.url)
-        return 0
+        return self._record_start(0, opened.url)
+
+    def _record_start(self, step: int, url: str) -> int:
+        """Record what determines the samples after a step and its checkpoint's URL; return the step."""
+        counters = self._data.counters() | {"begun_after": self._batches.begun_after}
+        counters["skipped_samples"] = self._learner.counters()["skipped_samples"]
+        config = self._identity.config
+        record_start(self._task, TrainingStart(step=step, checkpoint=url, config=config, counters=counters))
+        return step
 
     def _branch(self, opened: Checkpoint, held: Sequence[LocalTensor]) -> int:
         """Load the full state of another run and continue with the samples that it has not read."""
@@ -437,7 +449,7 @@ class _TrainingLoop:
             ]
             message = "num_steps has grown from %d to %d; the learning rate, last %.3g, continues from %.3g"
             log.info(message, before["num_steps"], self._config.num_steps, *rates)
-        return step
+        return self._record_start(step, previous.url)
 
     def _log_start(self) -> None:
         mesh = self._world.mesh

@@ -6,6 +6,7 @@
 Every config and number of ranks has its own job folder, so the second run would otherwise start from scratch.
 An unfinished training that moves to another number of ranks may also change its batch size, which has to
 divide among them. Its checkpoints name the folders that it came through, so that it can return to one.
+A training that skips other steps continues from the last checkpoint before the first of them.
 
 This module needs no torch: ``plan`` and ``run`` predict with the same rules.
 """
@@ -31,6 +32,7 @@ from tokenmill.errors import FormatError, StorageError
 from tokenmill.executors.job import Job, Task
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.sources import Source
+from tokenmill.training.samples.skipping import SKIP_OPTIONS, SkippedData
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.values import build
 
@@ -51,7 +53,7 @@ class PreviousRun:
     """A previous training in the same run folder."""
 
     url: str
-    """Folder of its newest checkpoint."""
+    """Folder of its newest checkpoint that has skipped the same steps, or else of its newest."""
     step: int
     """Step of that checkpoint."""
     obstacle: str = ""
@@ -81,6 +83,7 @@ class _Current:
     job: Job
     has_inputs_of: Callable[[JobFolder], bool]
     differences: Callable[[JobFolder, State], _Differences]
+    skipped: SkippedData
 
 
 def find_previous_run(task: Task, identity: "RunIdentity") -> PreviousRun | None:
@@ -110,7 +113,11 @@ def continued_step(job: Job, url: str, sources: Mapping[str, Source]) -> int:
         return {key: pair for key, pair in pairs.items() if pair[0] != pair[1]}
 
     current = _Current(
-        url=url, job=job, has_inputs_of=lambda other: other.sources == sources, differences=differences
+        url=url,
+        job=job,
+        has_inputs_of=lambda other: other.sources == sources,
+        differences=differences,
+        skipped=SkippedData.parse(job.config.get("trainer", job.config)),
     )
     found = _successor(current) if known_steps(storage.join(url, "progress")) else _longest(current)
     return found.step if found and not found.obstacle else 0
@@ -141,6 +148,7 @@ def _current(task: Task, identity: "RunIdentity") -> _Current | None:
         job=own.job,
         has_inputs_of=lambda other: (other.sources, other.plan_inputs) == (own.sources, own.plan_inputs),
         differences=differences,
+        skipped=SkippedData.parse(identity.config),
     )
 
 
@@ -188,7 +196,7 @@ def _reachable_steps(current: _Current, other: JobFolder) -> list[int]:
     missing = [step for step in known[-1:] if step > max(steps, default=0)]
     if not missing or not current.has_inputs_of(other):
         return steps
-    may_differ = dict.fromkeys(("num_steps", "batch_size"))
+    may_differ = dict.fromkeys(("num_steps", "batch_size", *SKIP_OPTIONS))
     if _learned(current.job) | may_differ != _learned(other.job) | may_differ:
         return steps
     url = storage.join(step_folder(root, missing[-1]), INDEX_NAME)
@@ -199,14 +207,27 @@ def _reachable_steps(current: _Current, other: JobFolder) -> list[int]:
     ) from FileNotFoundError(errno.ENOENT, "no such file", url)
 
 
+def _read_last_shared(current: _Current, other: JobFolder, steps: list[int]) -> tuple[State, bool]:
+    """Return the newest checkpoint that has skipped what this run skips and True, or the newest and False."""
+    states = []
+    for step in reversed(steps):
+        state = state_of(read_index(storage.join(step_folder(other.at("progress"), step), INDEX_NAME)))
+        if current.skipped.agrees_with(state):
+            return state, True
+        states.append(state)
+    return states[0], False
+
+
 def _compare(current: _Current, other: JobFolder) -> PreviousRun | None:
     steps = _reachable_steps(current, other)
     if not steps:
         return None
-    url = step_folder(other.at("progress"), steps[-1])
-    state = state_of(read_index(storage.join(url, INDEX_NAME)))
+    state, has_same_skips = _read_last_shared(current, other, steps)
+    url = step_folder(other.at("progress"), state.step)
     differences, their_steps = current.differences(other, state), state.extra["config"]["num_steps"]
     changes = frozenset(differences)
+    for option in SKIP_OPTIONS:
+        differences.pop(f"config.{option}", None)
     num_steps, _ = differences.pop("config.num_steps", (their_steps, their_steps))
     if state.step < their_steps and max(1, other.job.resources.tasks) != max(1, current.job.resources.tasks):
         differences.pop("config.batch_size", None)
@@ -216,6 +237,8 @@ def _compare(current: _Current, other: JobFolder) -> PreviousRun | None:
     elif differences:
         shown = [f"{key} is {theirs} there, {ours} here" for key, (ours, theirs) in differences.items()]
         obstacle = ", ".join(shown[:_MAX_SHOWN] + ["…"] * (len(shown) > _MAX_SHOWN))
+    elif not has_same_skips:
+        obstacle = "it has kept no checkpoint before the first step that only one of the two skips"
     elif state.step >= num_steps:
         obstacle = f"num_steps is only {num_steps}"
     name = other.url.rpartition("/")[2]

@@ -7,13 +7,18 @@ from pathlib import PurePosixPath
 
 from tokenmill.executors.job import Piece, Task
 
-__all__ = ["by_folder", "folders_as_inputs"]
+__all__ = ["by_folder", "folders_as_inputs", "group_by_folder"]
 
 
 def by_folder(task: Task, name: str) -> dict[str, tuple[Piece, ...]]:
     """The files of an input by the name of their folder; those in none have the input's name."""
+    return group_by_folder(task.inputs(name), name)
+
+
+def group_by_folder(pieces: Sequence[Piece], name: str) -> dict[str, tuple[Piece, ...]]:
+    """Return ``by_folder`` for an input with these files."""
     groups: dict[str, list[Piece]] = {}
-    for piece in task.inputs(name):
+    for piece in pieces:
         groups.setdefault(PurePosixPath(piece.name).parent.name or name, []).append(piece)
     return {folder: tuple(groups[folder]) for folder in sorted(groups)}
 

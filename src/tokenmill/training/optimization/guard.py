@@ -18,9 +18,11 @@ from typing import Any, Literal
 from tokenmill.errors import DivergenceError
 from tokenmill.values import added, check_range
 
-__all__ = ["GuardConfig", "Verdict"]
+__all__ = ["INSPECT_DATA", "GuardConfig", "Verdict"]
 
 Verdict = Literal["take", "skip", "roll_back"]
+INSPECT_DATA = "inspect the data"
+"""The end of a fix, to which a pretraining adds the commands."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,7 +130,7 @@ class Guard:
             expected="a finite number",
             got=f"{self._in_a_row} such steps in a row",
             fix="lower the learning rate: --set jobs.JOB.config.schedule.peak_learning_rate=RATE; "
-            "lengthen the warm-up, or inspect the data of this step",
+            f"lengthen the warm-up, or {INSPECT_DATA}",
         )
 
     def _is_spike(self, loss: float) -> bool:
@@ -152,5 +154,5 @@ class Guard:
             expected=f"at most {self._spike_limit():.4f}, by spike_factor={self._config.spike_factor:g}",
             got=f"{loss:.4f}, after {self._config.max_roll_backs} rollbacks",
             fix="lower the learning rate: --set jobs.JOB.config.schedule.peak_learning_rate=RATE; "
-            "or inspect the data of these steps",
+            f"or {INSPECT_DATA}",
         )

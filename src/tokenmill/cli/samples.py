@@ -1,0 +1,151 @@
+"""``tokenmill samples``."""
+
+import functools
+import itertools
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import typer
+
+from tokenmill.allowed_code import allow_imports
+from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.tokens import load_named_tokenizer
+from tokenmill.errors import ConfigError
+from tokenmill.html.units import printable
+from tokenmill.telemetry import Throttle
+from tokenmill.tokens.special import END_TOKEN
+from tokenmill.training.samples.lookup import SampleLookup, SampleQuery
+from tokenmill.training.samples.skipping import parse_ranges
+
+__all__: list[str] = []
+
+_SHOWN_CHARACTERS = 300
+
+
+@dataclass(frozen=True, kw_only=True)
+class SamplesOptions:
+    """Options of the command."""
+
+    job: Annotated[str, typer.Option("--job", metavar="NAME", help="The training, if there are several.")] = (
+        ""
+    )
+    loss: Annotated[
+        bool,
+        typer.Option(
+            "--loss", help="Score with the latest checkpoint before the step; the worst come first."
+        ),
+    ] = False
+    first_sample: Annotated[
+        int | None,
+        typer.Option(
+            "--first-sample",
+            metavar="N",
+            min=0,
+            help="Show the batch that begins with this sample, such as one that caused a rollback.",
+        ),
+    ] = None
+    limit: Annotated[int, typer.Option("--limit", min=0, help="Samples to show of a step; 0: all.")] = 0
+    offset: Annotated[int, typer.Option("--offset", min=0, help="Samples to leave out before those.")] = 0
+    full: Annotated[bool, typer.Option("--full", help="Print the whole text, as --json does.")] = False
+    device: Annotated[str, typer.Option("--device", help="For --loss: auto, cpu, cuda or cuda:N.")] = "auto"
+    tokenizer: Annotated[
+        str, typer.Option("--tokenizer", metavar="FILE", help="The tokenizer.json, if it is not found.")
+    ] = ""
+    end_token: Annotated[
+        str, typer.Option("--end-token", metavar="TOKEN", help="Its token that ends a document.")
+    ] = END_TOKEN
+    allow_modules: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--allow-module",
+            metavar="MODULE",
+            help="Import this module if the checkpoint names a custom layer in it. Repeatable.",
+        ),
+    ] = None
+
+
+@command
+def samples(
+    run_dir: RunArgument,
+    steps: Annotated[str, typer.Argument(help="A step, or several, as in 50,60-62.")],
+    *,
+    options: SamplesOptions,
+    output: Output,
+) -> None:
+    """Show the samples of a training's step, with their documents and losses."""
+    ranges = parse_ranges(steps, where="STEPS", at_least=1)
+    if not ranges:
+        raise ConfigError("no step is named", where="STEPS", expected="such as 50 or 60-62", got=repr(steps))
+    if options.first_sample is not None and sum(map(len, ranges)) > 1:
+        raise ConfigError("--first-sample names one batch", where="STEPS", expected="one step", got=steps)
+    lookup = _open_lookup(run_dir, options, output)
+    lookup.check_step(ranges[-1][-1])
+    query = SampleQuery(
+        first_sample=options.first_sample,
+        with_loss=options.loss,
+        device=options.device,
+        offset=options.offset,
+        limit=options.limit,
+    )
+    found = [lookup.describe(step, query) for step in itertools.chain(*ranges)]
+    value = {"job": lookup.job, "notes": lookup.notes, "steps": found}
+    documents = [each for step in found for sample in step["samples"] for each in sample["documents"]]
+    names = dict.fromkeys(_one_line(each["url"] or each["id"]) for each in documents)
+    output.show(value, lambda: _print(value, is_full=options.full), quiet="\n".join(filter(None, names)))
+    for note in () if output.json else lookup.notes:
+        print(f"note: {printable(note)}", file=sys.stderr if output.quiet else sys.stdout)
+
+
+def _open_lookup(run_dir: str, options: SamplesOptions, output: Output) -> SampleLookup:
+    allow_imports(options.allow_modules or ())
+    throttle = Throttle()
+    throttle.restart()
+
+    def report(text: str) -> None:
+        if not output.quiet and throttle.is_due():
+            print(text, file=sys.stderr)
+            throttle.restart()
+
+    load = functools.partial(
+        load_named_tokenizer, run_dir, url=options.tokenizer, end_token=options.end_token
+    )
+    return SampleLookup(
+        run_dir, options.job, load_tokenizer=load if options.tokenizer else None, on_progress=report
+    )
+
+
+def _print(value: Mapping[str, Any], *, is_full: bool) -> None:
+    for step in value["steps"]:
+        head = f"step {step['step']} of {_one_line(value['job'])}: {step['num_samples']:,} samples"
+        checkpoint = step["checkpoint_step"]
+        scored = "" if checkpoint is None else f" by the checkpoint of step {checkpoint}"
+        print(f"{head}{_format_loss(step)}{scored}")
+        for sample in step["samples"]:
+            print(f"\nsample {sample['index']} of {_one_line(sample['input'])}{_format_loss(sample)}")
+            for document in sample["documents"]:
+                _print_document(document, is_full=is_full)
+        print(f"\nto train without this batch, add to tokenmill run: {_one_line(step['skip_option'])}\n")
+
+
+def _print_document(document: Mapping[str, Any], *, is_full: bool) -> None:
+    if document["url"]:
+        print(f"  {_one_line(document['url'])}")
+    names = f"id {document['id']} in {document['source']}: " if document["source"] else ""
+    print("  " + _one_line(f"{names}{document['num_tokens']:,} tokens{_format_loss(document)}"))
+    text = printable(document["text"]) if is_full else _one_line(document["text"])
+    if not is_full and len(text) > _SHOWN_CHARACTERS:
+        text = f"{text[:_SHOWN_CHARACTERS]} …"
+    for line in text.splitlines():
+        print(f"    | {line}")
+
+
+def _format_loss(value: Mapping[str, Any]) -> str:
+    if not value.get("is_finite", True):
+        return ", loss not finite"
+    return "" if value["loss"] is None else f", loss {value['loss']:.3f}"
+
+
+def _one_line(text: str) -> str:
+    return " ".join(printable(text).split())

@@ -1,0 +1,273 @@
+"""Provenance in token shards: the id, source and URL of every document, also after merges.
+
+    document of a merged shard ──► its chunk ──► document of an input shard ──► id, source, URL
+                                 table of chunks                            table of documents
+
+A merge does not shuffle the names with the tokens, which would decompress a block for every document and
+make similar names compress worse. It records its chunks, and copies each input's tables as they are into one
+of its outputs. Tables refer to each other by digest, so files may be moved and renamed.
+
+The section of a shard, little endian:
+
+    tables       the shard's own first. Each has blocks, which are zstd frames of JSON, and then for each
+                 block the documents and the bytes up to its end, as two uint64
+    directory    for each table: the first 16 bytes of its SHA-256, its bytes and its blocks as uint64
+    num_tables   uint64
+
+A block is ``{"ids": [...], "urls": [...], "sources": [[NAME, COUNT], ...]}``, or ``{"chunks": [...]}`` with
+the fields of ``MergedChunk``.
+"""
+
+import functools
+import hashlib
+import itertools
+import operator
+import struct
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+import orjson
+import zstandard
+from numpy.typing import NDArray
+
+from tokenmill.errors import FormatError
+from tokenmill.tokens.mixture import permute
+
+__all__ = ["DocumentOrigin", "OriginFinder", "OriginTable", "ProvenanceWriter"]
+
+_ENTRY = struct.Struct("<16sQQ")
+_BLOCK_END = struct.Struct("<QQ")
+_COUNT_BYTES = 8
+_BLOCK_ROWS = 2048
+"""A lookup decompresses one block, and smaller ones compress worse."""
+_COPIED_BYTES = 1 << 24
+_CACHED_BLOCKS = 64
+
+View = Callable[[int, int], NDArray[np.uint8]]
+"""Returns the bytes [start, end) of a file."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class DocumentOrigin:
+    """The names of a document; each is empty if it is unknown."""
+
+    id: str = ""
+    source: str = ""
+    """The file of documents that was tokenized, by its name within the input."""
+    url: str = ""
+
+
+class MergedChunk(NamedTuple):
+    """Consecutive documents of a merged shard that are from one input shard."""
+
+    digest: str
+    """Of the input's own table; empty if it has no provenance."""
+    num_documents: int
+    """Of the input."""
+    key: int | None
+    """Of the permutation of the input's documents; None if they are not shuffled."""
+    first: int
+    last: int
+    """The chunk is [first, last) of the permuted documents."""
+
+
+class _Named(Protocol):
+    id: str
+    url: str
+    file_index: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class OriginTable:
+    """The place of a table in a shard."""
+
+    url: str
+    view: View
+    digest: str
+    start: int
+    end: int
+    num_blocks: int
+
+    def find_block(self, document: int) -> tuple[int, int, int]:
+        """Return the first byte and the end of a document's block, and the document's number within it."""
+        ends = self.view(self.end - self.num_blocks * _BLOCK_END.size, self.end).view("<u8").reshape(-1, 2)
+        block = int(np.searchsorted(ends[:, 0], np.uint64(document), side="right"))
+        first_document, start = ends[block - 1].tolist() if block else (0, 0)
+        return self.start + start, self.start + int(ends[block, 1]), document - first_document
+
+    def read_block(self, start: int, end: int) -> dict[str, Any]:
+        """Return the content of a block."""
+        return dict(orjson.loads(zstandard.decompress(self.view(start, end).tobytes())))
+
+
+def read_tables(url: str, view: View, start: int, end: int) -> list[OriginTable]:
+    """Return the tables in the bytes [start, end) of a shard; raises FormatError if they are damaged."""
+    num_tables = int.from_bytes(view(end - _COUNT_BYTES, end).tobytes(), "little")
+    directory = end - _COUNT_BYTES - num_tables * _ENTRY.size
+    if not num_tables or directory < start:
+        raise _damaged(url, f"{num_tables} tables")
+    tables = []
+    for digest, size, num_blocks in _ENTRY.iter_unpack(view(directory, end - _COUNT_BYTES).tobytes()):
+        table = OriginTable(
+            url=url, view=view, digest=digest.hex(), start=start, end=start + size, num_blocks=num_blocks
+        )
+        tables.append(table)
+        start = table.end
+    if start != directory:
+        raise _damaged(url, "tables that do not fill their section")
+    return tables
+
+
+def _damaged(url: str, got: str) -> FormatError:
+    fix = "tokenmill verify RUN --repair, for the run that made it"
+    return FormatError("the provenance in a token shard is damaged", where=url, got=got, fix=fix)
+
+
+class ProvenanceWriter:
+    """Collects the provenance of a shard: its documents, or else its chunks.
+
+    Args:
+        sources: the name of each file of documents, by its ``file_index``.
+        copied: tables of other shards that this one stores too.
+    """
+
+    def __init__(self, sources: Mapping[int, str] | None = None, copied: Iterable[OriginTable] = ()) -> None:
+        self._sources = sources or {}
+        self._copied = copied
+        self._compressor = zstandard.ZstdCompressor(level=1, write_checksum=True)
+        self._ids: list[str] = []
+        self._urls: list[str] = []
+        self._files: list[int] = []
+        self._chunks: list[MergedChunk] = []
+        self._blocks = bytearray()
+        self._block_ends = bytearray()
+        self._num_documents = 0
+
+    def add_documents(self, documents: Sequence[_Named]) -> None:
+        """Note the next documents of the shard."""
+        self._ids += [document.id for document in documents]
+        self._urls += [document.url for document in documents]
+        self._files += [document.file_index for document in documents]
+        while len(self._ids) >= _BLOCK_ROWS:
+            self._flush_documents()
+
+    def add_chunk(self, chunk: MergedChunk) -> None:
+        """Note the next chunk of a merged shard."""
+        self._chunks.append(chunk)
+        if len(self._chunks) == _BLOCK_ROWS:
+            self._flush_chunks()
+
+    def finish(self, num_documents: int) -> Iterator[bytes | bytearray]:
+        """Yield the bytes of the section, for a shard of so many documents."""
+        if self._ids:
+            self._flush_documents()
+        if self._chunks:
+            self._flush_chunks()
+        assert self._num_documents == num_documents
+        own = self._blocks + self._block_ends
+        yield own
+        num_blocks = len(self._block_ends) // _BLOCK_END.size
+        entries = [_ENTRY.pack(hashlib.sha256(own).digest(), len(own), num_blocks)]
+        for table in self._copied:
+            for start in range(table.start, table.end, _COPIED_BYTES):
+                yield table.view(start, min(start + _COPIED_BYTES, table.end)).tobytes()
+            entries.append(
+                _ENTRY.pack(bytes.fromhex(table.digest), table.end - table.start, table.num_blocks)
+            )
+        yield b"".join(entries) + len(entries).to_bytes(_COUNT_BYTES, "little")
+
+    def _flush_documents(self) -> None:
+        runs = itertools.groupby(self._files[:_BLOCK_ROWS])
+        sources = [(_without_surrogates(self._sources[file]), len(list(run))) for file, run in runs]
+        columns = {"ids": self._ids[:_BLOCK_ROWS], "urls": self._urls[:_BLOCK_ROWS]}
+        try:
+            data = orjson.dumps({**columns, "sources": sources})
+        except orjson.JSONEncodeError:
+            columns = {key: list(map(_without_surrogates, names)) for key, names in columns.items()}
+            data = orjson.dumps({**columns, "sources": sources})
+        self._add_block(data, len(columns["ids"]))
+        del self._ids[:_BLOCK_ROWS], self._urls[:_BLOCK_ROWS], self._files[:_BLOCK_ROWS]
+
+    def _flush_chunks(self) -> None:
+        data = orjson.dumps({"chunks": list(map(tuple, self._chunks))})
+        self._add_block(data, sum(chunk.last - chunk.first for chunk in self._chunks))
+        self._chunks = []
+
+    def _add_block(self, data: bytes, num_documents: int) -> None:
+        self._blocks += self._compressor.compress(data)
+        self._num_documents += num_documents
+        self._block_ends += _BLOCK_END.pack(self._num_documents, len(self._blocks))
+
+
+def _without_surrogates(name: str) -> str:
+    """Spell out lone surrogates, which UTF-8 cannot hold; a name must not fail a tokenization."""
+    return name.encode(errors="backslashreplace").decode()
+
+
+class OriginFinder:
+    """Finds the origins of documents. Threads may share it.
+
+    Args:
+        tables: those of all shards that a merge may have copied tables into. They are iterated only as far
+            as needed.
+
+    Attributes:
+        lacks_tables: whether a table was needed that is not among them.
+    """
+
+    def __init__(self, tables: Iterable[OriginTable] = ()) -> None:
+        self._unseen = iter(tables)
+        self._tables: dict[str, OriginTable] = {}
+        self._read_block = functools.lru_cache(_CACHED_BLOCKS)(OriginTable.read_block)
+        self._lock = threading.Lock()
+        self.lacks_tables = False
+
+    def find(self, tables: Sequence[OriginTable], document: int) -> DocumentOrigin:
+        """Return the origin of a document of the shard with these tables.
+
+        Raises:
+            FormatError: a table is damaged.
+        """
+        if tables and tables[0].digest not in self._tables:
+            self._tables |= {table.digest: table for table in tables}
+        table = tables[0] if tables else None
+        while table is not None:
+            try:
+                start, end, row = table.find_block(document)
+                block = self._read_block(table, start, end)
+                if "chunks" not in block:
+                    (source, _), _ = _find_run(block["sources"], row, operator.itemgetter(1))
+                    return DocumentOrigin(id=block["ids"][row], source=source, url=block["urls"][row])
+                digest, document = _find_in_input(block["chunks"], row)
+            except (zstandard.ZstdError, ValueError, LookupError, TypeError) as error:
+                raise _damaged(table.url, str(error)) from error
+            with self._lock:
+                table = self._find_table(digest) if digest else None
+        return DocumentOrigin()
+
+    def _find_table(self, digest: str) -> OriginTable | None:
+        while digest not in self._tables:
+            if (table := next(self._unseen, None)) is None:
+                self.lacks_tables = True
+                return None
+            self._tables[table.digest] = table
+        return self._tables[digest]
+
+
+def _find_in_input(chunks: Iterable[Sequence[Any]], row: int) -> tuple[str, int]:
+    """Return the digest of the input shard that a block's document is from, and its number there."""
+    chunk, offset = _find_run(map(MergedChunk._make, chunks), row, lambda each: each.last - each.first)
+    place = chunk.first + offset
+    return chunk.digest, place if chunk.key is None else permute(place, chunk.num_documents, chunk.key)
+
+
+def _find_run(runs: Iterable[Any], row: int, length_of: Callable[[Any], int]) -> tuple[Any, int]:
+    """Return the one of some consecutive runs that holds a row, and the row's number within it."""
+    for run in runs:
+        if row < length_of(run):
+            return run, row
+        row -= length_of(run)
+    raise IndexError("fewer documents than the shard has")

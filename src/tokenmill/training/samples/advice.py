@@ -1,0 +1,41 @@
+"""The commands that the error of a diverged training gives, to see the data and to skip it."""
+
+import contextlib
+import shlex
+from collections.abc import Iterator, Sequence
+
+from tokenmill.errors import DivergenceError
+from tokenmill.executors.job import Task
+from tokenmill.training.optimization.guard import INSPECT_DATA
+from tokenmill.training.samples.skipping import SkippedData, format_ranges
+
+__all__ = ["advising_on_data"]
+
+
+@contextlib.contextmanager
+def advising_on_data(
+    task: Task, skipped: SkippedData, refused: Sequence[tuple[int, range]]
+) -> Iterator[None]:
+    """Add the commands to a ``DivergenceError`` of the block.
+
+    They name samples, not steps: without its rollbacks, a training meets these batches at other steps.
+
+    Args:
+        task: this rank.
+        skipped: what the training skips already.
+        refused: ``Learner.refused``, which grows while the block runs.
+    """
+    try:
+        yield
+    except DivergenceError as error:
+        if refused:
+            step, samples = refused[-1]
+            run = task.job_url.rpartition("/jobs/")[0] or "RUN"
+            show = f"tokenmill samples {shlex.quote(run)} {step} --job {shlex.quote(task.job.name)}"
+            ranges = format_ranges([*skipped.samples, *(batch for _, batch in refused)])
+            error.fill(
+                INSPECT_DATA,
+                f"{INSPECT_DATA}: `{show} --first-sample {samples.start} --loss`, and continue without it: "
+                f"add `--set jobs.JOB.config.skip_samples={ranges}` to the command tokenmill run",
+            )
+        raise

@@ -1,0 +1,120 @@
+"""The data of a training, opened as its ranks open it: from a sample's index to its ids and documents."""
+
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol, runtime_checkable
+
+from numpy.typing import NDArray
+
+from tokenmill import storage
+from tokenmill.executors.job import Piece
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.tokens.mixture import StagedMixture
+from tokenmill.tokens.provenance import DocumentOrigin, OriginFinder
+from tokenmill.tokens.ranges import map_reads
+from tokenmill.tokens.shards import (
+    TokenShard,
+    TokenSource,
+    document_at,
+    document_borders,
+    list_origin_tables,
+    open_shards,
+)
+from tokenmill.training.mixing.sources import group_by_folder
+from tokenmill.training.samples.decoding import load_job_tokenizer
+from tokenmill.training.samples.job_files import read_inputs
+from tokenmill.training.samples.starts import TrainingStart
+from tokenmill.training.schedules.mixture import mixture_stages
+from tokenmill.training.streams import IN_BLOCKS, ShardSpan, build_stream
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainedSample:
+    """A sequence of a training."""
+
+    index: int
+    input: str
+    """Its name in the mixture."""
+    epoch: int
+    inputs: NDArray[Any]
+    labels: NDArray[Any]
+    """Both [S], as the model gets them."""
+    spans: Sequence[ShardSpan]
+    """One for each document. End to end they are the inputs and the last label, without padding."""
+
+
+@runtime_checkable
+class _IndexedDocuments(Protocol):
+    def find_origin(self, number: int) -> DocumentOrigin:
+        """Return the origin of a document."""
+
+
+class TrainedCorpus:
+    """The samples of a training.
+
+    Raises:
+        InputError: a file of its inputs is gone.
+        FormatError: one is damaged, or is no file of tokens.
+    """
+
+    def __init__(self, folder: JobFolder, start: TrainingStart) -> None:
+        config = start.config
+        inputs = read_inputs(folder)
+        sources = {name: _open_input(folder, inputs, name) for name in config["mixture"]}
+        in_blocks = bool(start.counters.get(IN_BLOCKS))
+        self._streams = {name: build_stream(sources[name], config, in_blocks=in_blocks) for name in sources}
+        self._mixture = StagedMixture(
+            sizes={name: len(stream) for name, stream in self._streams.items()},
+            stages=mixture_stages(config["mixture"], seq_len=config["seq_len"]),
+            seed=config["seed"],
+        )
+        shards = list(itertools.chain(*sources.values()))
+        self._is_remote = not all(storage.is_local(shard.url) for shard in shards)
+        self.tokenizer_sha256 = shards[0].tokenizer_sha256
+        self.origins = OriginFinder(list_origin_tables([s for s in shards if isinstance(s, TokenShard)]))
+
+    def read(self, indices: Sequence[int]) -> list[TrainedSample]:
+        """Return the samples with these global indices."""
+        return map_reads(self._read_sample, indices, is_remote=self._is_remote)
+
+    def _read_sample(self, index: int) -> TrainedSample:
+        place = self._mixture.locate(index)
+        stream = self._streams[place.source]
+        inputs, labels = stream.window(place.position)
+        spans = [part for span in stream.spans(place.position) for part in _split_by_document(*span)]
+        return TrainedSample(
+            index=index, input=place.source, epoch=place.epoch, inputs=inputs, labels=labels, spans=spans
+        )
+
+    def find_origins(self, spans: Sequence[ShardSpan]) -> list[DocumentOrigin]:
+        """Return the origin of each span's document."""
+        return map_reads(self._find_origin, spans, is_remote=self._is_remote)
+
+    def _find_origin(self, span: ShardSpan) -> DocumentOrigin:
+        shard, start, _ = span
+        if isinstance(shard, TokenShard) and shard.has_provenance:
+            return self.origins.find(shard.origin_tables, document_at(shard, start))
+        if isinstance(shard, _IndexedDocuments):
+            return shard.find_origin(document_at(shard, start))
+        return DocumentOrigin()
+
+
+def _split_by_document(shard: TokenSource, start: int, end: int) -> Iterator[ShardSpan]:
+    borders = document_borders(shard, start, end).clip(start, end).tolist()
+    return ((shard, low, high) for low, high in itertools.pairwise(borders) if low < high)
+
+
+def _open_input(folder: JobFolder, inputs: Mapping[str, list[Piece]], name: str) -> Sequence[TokenSource]:
+    whole, _, part = name.partition("/")  # fitted weights make each folder of an input a source
+    pieces = inputs[name] if name in inputs else group_by_folder(inputs[whole], whole)[part]
+    if not pieces[0].name.endswith(".textindex"):
+        return open_shards([piece.url for piece in pieces])
+    from tokenmill.data.text_index import TextShard  # the readers of documents are slow to import
+
+    config = folder.job.config
+    tokenizer = load_job_tokenizer(folder, inputs[config["tokenizer_input"]])
+    documents = {piece.name: piece for piece in inputs[config["documents"][name]]}
+    return [TextShard(piece.url, documents, tokenizer) for piece in pieces]

@@ -1,0 +1,192 @@
+"""The samples that each step of a training has read, through rollbacks, branches and continued trainings.
+
+    steps 1-40, in another job folder or run  ◄── starts.json ──  steps 41-, in this job's folder
+
+Each of these is a ``Stretch``. The curves record the first sample of its steps. For the others, such as a
+step that failed or one of an earlier release, it follows from the schedule and the rollbacks before it.
+"""
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from tokenmill import storage
+from tokenmill.executors.events import read_events
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.operations.curves.history import Curves
+from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.training.checkpointing.previous_run import ANCESTORS
+from tokenmill.training.samples.job_files import (
+    KeptCheckpoint,
+    find_input_checkpoint,
+    find_job,
+    list_checkpoints,
+    read_inputs,
+)
+from tokenmill.training.samples.starts import TrainingStart, read_starts
+from tokenmill.training.schedules.batch import BatchSchedule
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, kw_only=True)
+class Rollback:
+    """A step whose loss was a spike, and that does not count."""
+
+    step: int
+    samples: range
+    back_to: int
+
+
+class Stretch:
+    """The steps after a start, up to ``last_step``, that a training made in one job folder."""
+
+    def __init__(self, folder: JobFolder, start: TrainingStart, last_step: float) -> None:
+        self.folder = folder
+        self.start = start
+        self.last_step = last_step
+        schedule = BatchSchedule.parse(start.config["batch_size"], seq_len=start.config["seq_len"])
+        self._schedule = schedule.after(**start.counters.get("begun_after", {}))
+
+    def __contains__(self, step: int) -> bool:
+        return self.start.step < step <= self.last_step
+
+    @cached_property
+    def _curves(self) -> Curves:
+        return CurveReader(self.folder).poll()
+
+    @cached_property
+    def _recorded(self) -> tuple[NDArray[Any], NDArray[Any]]:
+        """The steps whose first sample the curves have, and those samples."""
+        steps = self._curves.column("step")
+        firsts = self._curves.column("first_sample")
+        is_own = (steps > self.start.step) & ~np.isnan(firsts)
+        return steps[is_own], firsts[is_own]
+
+    @cached_property
+    def checkpoints(self) -> list[KeptCheckpoint]:
+        """Those of its steps, oldest first."""
+        return [each for each in list_checkpoints(self.folder) if each.step in self]
+
+    @cached_property
+    def num_done(self) -> int:
+        """The last step that is known to be done."""
+        saved = [each.step for each in self.checkpoints]
+        return int(max([self.start.step, *self._curves.column("step")[-1:], *saved]))
+
+    @cached_property
+    def rollbacks(self) -> list[Rollback]:
+        """All of this job folder since the start, from the alerts, which earlier releases recorded too."""
+        names = {self.folder.url.rpartition("/")[2], *self.start.counters.get(ANCESTORS, ())}
+        found = []
+        # ``is_certain`` notices if the alert of a rollback is lost.
+        for event in read_events(self.folder.run_url, on_error=lambda text: None).values():
+            name, _, end = event.key.partition("/")
+            if event.kind != "loss_spike" or name not in names or not end.isdecimal():
+                continue
+            step = event.details["step"]
+            if event.details["back_to"] > self.start.step:
+                samples = range(int(end) - self._schedule.step(step).batch_size, int(end))
+                found.append(Rollback(step=step, samples=samples, back_to=event.details["back_to"]))
+        return found
+
+    @property
+    def is_undone(self) -> bool:
+        """Whether a rollback has returned to a checkpoint that the folder had before this start."""
+        marks = [mark for mark in self._curves.marks() if mark.kind == "rollback"]
+        return any(mark.time > self.start.time and mark.step < self.start.step for mark in marks)
+
+    def find_samples(self, step: int) -> range:
+        """Return the samples of a step as it counts, or as it will be without a further rollback."""
+        scheduled = self._schedule.step(step)
+        first = scheduled.first_sample + self._count_passed_over(step)
+        return range(first, first + scheduled.batch_size)
+
+    def is_certain(self, step: int) -> bool:
+        """Return whether the curves have a step, or the known rollbacks explain the checkpoint after it."""
+        after = next((each for each in self.checkpoints if each.step >= step), None)
+        if after is None or step in self._recorded[0]:
+            return True
+        return self._count_passed_over(after.step) == _read_passed_over(after)
+
+    def _count_passed_over(self, step: int) -> int:
+        """Return the samples that rollbacks have passed over before a step, a number that only grows."""
+        counts = [int(self.start.counters["skipped_samples"])]
+        steps, firsts = self._recorded
+        if (row := int(np.searchsorted(steps, step, side="right")) - 1) >= 0:
+            counts.append(int(firsts[row]) - self._schedule.step(int(steps[row])).first_sample)
+            if steps[row] == step:
+                return counts[-1]
+        saved = [each for each in self.checkpoints if each.step < step][-1:]
+        counts += map(_read_passed_over, saved)
+        for rollback in self.rollbacks:
+            if (saved[0].step if saved else 0) <= rollback.back_to < step:
+                counts.append(rollback.samples.stop - self._schedule.step(rollback.back_to + 1).first_sample)
+        return max(counts)
+
+
+def _read_passed_over(checkpoint: KeptCheckpoint) -> int:
+    return int(checkpoint.read_state().extra.get("counters", {}).get("skipped_samples", 0))
+
+
+def read_stretches(folder: JobFolder) -> list[Stretch]:
+    """Return the stretches of a training that still have a job folder, the latest first.
+
+    A job that is no pretraining, or has recorded neither a start nor a checkpoint, has none.
+    """
+    stretches: list[Stretch] = []
+    found = _find_stretch(folder, math.inf)
+    while found is not None:
+        stretches.append(found)
+        parents = [_find_stretch(parent, found.start.step) for parent in _list_parents(found)]
+        found = next(filter(None, parents), None)
+    return stretches
+
+
+def _list_parents(stretch: Stretch) -> Iterator[JobFolder]:
+    folder = stretch.folder
+    ancestors = reversed(stretch.start.counters.get(ANCESTORS, ()))
+    urls = [*(storage.join(folder.run_url, "jobs", name) for name in ancestors), stretch.start.checkpoint]
+    return filter(None, (find_job(url, folder) for url in urls if stretch.start.step))
+
+
+def _find_stretch(folder: JobFolder, last_step: float) -> Stretch | None:
+    starts = [start for start in read_starts(folder.url) if start.step < last_step]
+    for start in reversed(starts):
+        stretch = Stretch(folder, start, last_step)
+        if start is starts[0] or not stretch.is_undone:
+            return stretch
+    inferred = _infer_start(folder)
+    return Stretch(folder, inferred, last_step) if inferred and inferred.step < last_step else None
+
+
+def _infer_start(folder: JobFolder) -> TrainingStart | None:
+    """Return the start of an earlier release's training, as far as its oldest checkpoint shows it."""
+    checkpoints = list_checkpoints(folder)
+    extra = checkpoints[0].read_state().extra if checkpoints else {}
+    if "mixture" not in extra.get("config", {}):
+        return None
+    counters = extra.get("counters", {})
+    step = counters.get("begun_after", {}).get("step", 0)
+    loaded = find_input_checkpoint(read_inputs(folder).get("checkpoint", ()), step)
+    is_branch = loaded and extra["config"].get("start") == "state"
+    return TrainingStart(
+        step=step,
+        checkpoint=loaded[0].url if loaded else "",
+        config=extra["config"],
+        counters={**counters, "skipped_samples": _read_passed_over(loaded[0]) if is_branch else 0},
+    )
+
+
+def choose_checkpoint(stretches: list[Stretch], step: int) -> KeptCheckpoint | None:
+    """Return the latest checkpoint before a step, or else the earliest; None if there is none."""
+    kept = [each for stretch in stretches for each in stretch.checkpoints]
+    first = stretches[-1]
+    loaded = find_input_checkpoint(read_inputs(first.folder).get("checkpoint", ()), first.start.step)
+    kept += [each for each in loaded if not each.step or each.read_state().step == each.step]
+    return min(kept, key=lambda each: (each.step >= step, abs(each.step - step)), default=None)

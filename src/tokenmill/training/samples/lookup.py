@@ -1,0 +1,241 @@
+"""The samples of a training's steps with their documents, as plain values. Nothing is written."""
+
+import functools
+import math
+import shlex
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any
+
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.run_state import folders_of
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.samples.corpus import TrainedCorpus, TrainedSample
+from tokenmill.training.samples.decoding import find_tokenizer
+from tokenmill.training.samples.history import Stretch, choose_checkpoint, read_stretches
+from tokenmill.training.samples.job_files import KeptCheckpoint
+from tokenmill.training.samples.skipping import SkippedData, format_ranges
+from tokenmill.values import missing_package
+
+if TYPE_CHECKING:
+    from tokenmill.training.samples.losses import SampleScorer
+
+__all__ = ["SampleLookup", "SampleQuery"]
+
+_Scores = Sequence[tuple[float, int]]
+"""For each document of a sample: the sum of its losses, and the number of its labels."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SampleQuery:
+    """The part of a step to show."""
+
+    first_sample: int | None = None
+    """Index of the batch's first sample; None: that of the step as it counts."""
+    with_loss: bool = False
+    """Score all samples, and put the worst first."""
+    device: str = "auto"
+    offset: int = 0
+    limit: int = 0
+    """Samples to show after the first ``offset``; 0: all."""
+
+
+class SampleLookup:
+    """Finds the samples of the steps of one training.
+
+    Args:
+        run_url: the run folder.
+        job: name of the training; empty if the run has only one.
+        load_tokenizer: returns the tokenizer with a digest; None: it is searched in the jobs before.
+        on_progress: gets a line after each sample that is scored.
+
+    Raises:
+        ConfigError: there is no such job, or there are several trainings.
+        InputError: no pretraining has begun.
+
+    Attributes:
+        job: name of the training.
+        notes: sentences about the steps that were described, each once.
+    """
+
+    def __init__(
+        self,
+        run_url: str,
+        job: str = "",
+        *,
+        load_tokenizer: Callable[[str], Tokenizer] | None = None,
+        on_progress: Callable[[str], None] = lambda text: None,
+    ) -> None:
+        self.job, self._stretches = _find_training(run_url, job)
+        self.notes: list[str] = []
+        self._load_tokenizer = load_tokenizer
+        self._on_progress = on_progress
+        self._open = functools.cache(self._open_corpus)
+        self._scorers: dict[str, SampleScorer] = {}
+
+    def check_step(self, step: int) -> None:
+        """Raise ConfigError if the training has no such step, InputError if its job folder is gone."""
+        num_steps = self._stretches[0].start.config["num_steps"]
+        if not 1 <= step <= num_steps:
+            raise ConfigError(
+                "no such step", where=f"job {self.job}", expected=f"1 to {num_steps}", got=str(step)
+            )
+        start = self._stretches[-1].start
+        if step <= start.step:
+            raise InputError(
+                "this step is of the training that wrote a checkpoint, whose job folder is not found",
+                where=start.checkpoint,
+                expected=f"a step after {start.step}",
+                got=str(step),
+                fix=f"tokenmill samples RUN {step}, with the run folder of that training",
+            )
+
+    def describe(self, step: int, query: SampleQuery) -> dict[str, Any]:
+        """Return a step with its samples, as ``tokenmill samples --json`` does; raises as ``check_step``."""
+        self.check_step(step)
+        stretch = next(each for each in self._stretches if step in each)
+        batch = self._find_batch(stretch, step, query.first_sample)
+        kept = self._choose_checkpoint(step) if query.with_loss else None
+        scores = self._score(stretch, batch, self._load_scorer(kept, query.device)) if kept else {}
+        order = sorted(batch, key=lambda index: -_badness(scores[index])) if scores else batch
+        shown = order[query.offset :][: query.limit or None]
+        if len(shown) < len(batch):
+            self._note(f"{len(batch) - len(shown):,} of {len(batch):,} samples of a step are not shown.")
+        samples = self._open(stretch)[0].read(shown)
+        return {
+            "step": step,
+            "first_sample": batch.start,
+            "num_samples": len(batch),
+            "checkpoint_step": kept.step if kept else None,
+            **_describe_loss([score for each in scores.values() for score in each]),
+            "skip_option": self._format_skip_option(batch),
+            "samples": [self._describe_sample(stretch, each, scores.get(each.index, ())) for each in samples],
+        }
+
+    def _note(self, text: str) -> None:
+        if text and text not in self.notes:
+            self.notes.append(text)
+
+    def _find_batch(self, stretch: Stretch, step: int, first_sample: int | None) -> range:
+        counted = stretch.find_samples(step)
+        spikes = [each for part in self._stretches for each in part.rollbacks if each.step == step]
+        batch = counted
+        if first_sample is not None:
+            known = [spike.samples for spike in spikes if spike.samples.start == first_sample]
+            batch = known[0] if known else range(first_sample, first_sample + len(counted))
+        elif step > stretch.num_done and (own := [each for each in spikes if each in stretch.rollbacks]):
+            batch = own[-1].samples
+        elif not stretch.is_certain(step):
+            self._note("These may be the samples of another step: the record of a rollback is missing.")
+        for spike in spikes:
+            other = f"other samples, which --first-sample {spike.samples.start} shows"
+            cause = "these samples" if spike.samples == batch else other
+            self._note(f"Step {step} caused a rollback to step {spike.back_to} with {cause}.")
+        if all(spike.samples != batch for spike in spikes):
+            if batch != counted:
+                self._note(f"Step {step}, as it counts, begins with sample {counted.start} instead.")
+            elif step > stretch.num_done:
+                self._note(f"Steps after {stretch.num_done} are not recorded as done; these samples are due.")
+        if SkippedData.parse(stretch.start.config).holds(step, batch):
+            self._note(f"Step {step} is skipped by skip_steps or skip_samples: its samples are not learned.")
+        return batch
+
+    def _format_skip_option(self, batch: range) -> str:
+        latest = self._stretches[0]
+        section = "config.trainer" if "trainer" in latest.folder.job.config else "config"
+        ranges = format_ranges([*SkippedData.parse(latest.start.config).samples, batch])
+        return "--set " + shlex.quote(f"jobs.{self.job}.{section}.skip_samples={ranges}")
+
+    def _open_corpus(self, stretch: Stretch) -> tuple[TrainedCorpus, Tokenizer | None]:
+        corpus = TrainedCorpus(stretch.folder, stretch.start)
+        load = self._load_tokenizer or functools.partial(find_tokenizer, stretch.folder)
+        tokenizer = load(corpus.tokenizer_sha256)
+        if tokenizer is None:
+            self._note("The tokenizer is not found, so token ids are shown; name it with --tokenizer FILE.")
+        return corpus, tokenizer
+
+    def _choose_checkpoint(self, step: int) -> KeptCheckpoint | None:
+        kept = choose_checkpoint(self._stretches, step)
+        if kept is None:
+            self._note("There are no losses, since the training has no checkpoint.")
+        elif kept.step >= step:
+            self._note(
+                f"No earlier checkpoint is kept, so losses are by that of step {kept.step}, which may have "
+                "learned these samples."
+            )
+        return kept
+
+    def _load_scorer(self, kept: KeptCheckpoint, device: str) -> "SampleScorer":
+        try:
+            from tokenmill.training.samples.losses import SampleScorer  # torch takes seconds to import
+        except ModuleNotFoundError as error:
+            raise missing_package(error.name or "", "tokenmill samples --loss") from error
+        if kept.url not in self._scorers:
+            self._scorers.clear()  # first, since two models may not fit into memory
+            self._scorers[kept.url] = SampleScorer(kept, device)
+        self._note(self._scorers[kept.url].warning)
+        return self._scorers[kept.url]
+
+    def _score(self, stretch: Stretch, batch: range, scorer: "SampleScorer") -> dict[int, _Scores]:
+        mask_documents = stretch.start.config.get("mask_documents", False)
+        scores: dict[int, _Scores] = {}
+        for sample in self._open(stretch)[0].read(batch):
+            scores[sample.index] = scorer.score(sample, mask_documents=mask_documents)
+            self._on_progress(f"{len(scores):,} of {len(batch):,} samples are scored")
+        return scores
+
+    def _describe_sample(self, stretch: Stretch, sample: TrainedSample, scores: _Scores) -> dict[str, Any]:
+        corpus, tokenizer = self._open(stretch)
+        origins = corpus.find_origins(sample.spans)
+        if corpus.origins.lacks_tables:
+            self._note("Some documents have no names, since other shards of their merge are not found.")
+        elif not all(origin.source for origin in origins):
+            self._note("Some tokens are from files without provenance, so their documents have no names.")
+        documents = []
+        for number, (shard, start, end) in enumerate(sample.spans):
+            ids = shard.read(start, end).tolist()
+            text = tokenizer.decode(ids) if tokenizer else " ".join(map(str, ids))
+            place = {"shard": shard.url, "first_token": start, "num_tokens": len(ids)}
+            loss = _describe_loss(scores[number : number + 1])
+            documents.append({**asdict(origins[number]), **place, **loss, "text": text})
+        head = {"index": sample.index, "input": sample.input, "epoch": sample.epoch}
+        return {**head, **_describe_loss(scores), "documents": documents}
+
+
+def _mean_loss(scores: _Scores) -> float | None:
+    num_labels = sum(count for _, count in scores)
+    return sum(total for total, _ in scores) / num_labels if num_labels else None
+
+
+def _describe_loss(scores: _Scores) -> dict[str, Any]:
+    loss = _mean_loss(scores)
+    return {"loss": loss} if loss is None or math.isfinite(loss) else {"loss": None, "is_finite": False}
+
+
+def _badness(scores: _Scores) -> float:
+    loss = _mean_loss(scores) or 0.0
+    return math.inf if math.isnan(loss) else loss
+
+
+def _find_training(run_url: str, job: str) -> tuple[str, list[Stretch]]:
+    folders = folders_of(run_url, job)
+    found = {name: stretches for name, folder in folders.items() if (stretches := read_stretches(folder))}
+    if len(found) == 1:
+        return found.popitem()
+    if found:
+        fix = f"name one: --job {shlex.quote(next(iter(found)))}"
+        raise ConfigError("the run has several trainings", where=run_url, got=", ".join(found), fix=fix)
+    entries = [folder.job.entry for folder in folders.values() if folder.num_shards() is not None]
+    if any(entry.startswith("tokenmill.alignment.") for entry in entries):
+        raise InputError(
+            "samples are shown by step for pretraining, not for alignment",
+            where=f"job {job}" if job else run_url,
+            fix=f"for all examples: tokenmill tokens {shlex.quote(run_url)}",
+        )
+    raise InputError(
+        "no pretraining has begun",
+        where=run_url,
+        expected="a training at its first step or later; one of an earlier release needs a checkpoint",
+        got=f"none among the jobs {', '.join(folders)}",
+        fix=f"tokenmill status {shlex.quote(run_url)}",
+    )

@@ -1,0 +1,63 @@
+"""The cross-entropy of samples and of each of their documents, by a whole checkpoint on one device."""
+
+import itertools
+
+import torch
+from torch import Tensor
+
+from tokenmill.checkpoint import Checkpoint
+from tokenmill.kernels.cross_entropy import IGNORED
+from tokenmill.models.layers.named import changed_code_warning
+from tokenmill.models.rope import all_tables
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.devices import choose_device
+from tokenmill.training.samples.corpus import TrainedSample
+from tokenmill.training.samples.job_files import KeptCheckpoint
+from tokenmill.values import build
+
+__all__: list[str] = []
+
+
+class SampleScorer:
+    """A checkpoint's model, in the dtype of its weights.
+
+    Raises:
+        ConfigError: there is no such device, or the model needs code that is not allowed.
+
+    Attributes:
+        warning: a sentence if the code of a custom layer has changed since the training; else empty.
+    """
+
+    def __init__(self, kept: KeptCheckpoint, device: str) -> None:
+        opened = Checkpoint(kept.url, kept.files)
+        self.warning = changed_code_warning(opened.state, kept.url)
+        self._device = choose_device(device, 0)
+        config = build(TransformerConfig, opened.state.model, kept.url)
+        names = [name for name in opened.names if name.startswith("model.")]
+        weights = {name.removeprefix("model."): opened.read(name).to(self._device) for name in names}
+        self._model = Transformer.from_tensors(config, weights).eval()
+        opened.close()
+
+    @torch.no_grad()
+    def score(self, sample: TrainedSample, *, mask_documents: bool) -> list[tuple[float, int]]:
+        """Return for each document of a sample the sum of its labels' losses in nats, and their number."""
+        inputs = torch.from_numpy(sample.inputs).to(self._device)[None]
+        labels = torch.from_numpy(sample.labels).to(self._device)[None]
+        borders = [0, *itertools.accumulate(end - start for _, start, end in sample.spans)]
+        parts = torch.tensor_split(inputs, borders[1:-1], dim=1) if mask_documents else (inputs,)
+        hidden = torch.cat([self._forward(part, inputs.shape[1]) for part in parts if part.numel()], dim=1)
+        scores = []
+        for start, end in itertools.pairwise(borders):
+            own = slice(max(0, start - 1), end - 1)  # an id is the label of the position before it
+            count = int((labels[:, own] != IGNORED).sum())
+            scores.append((float(self._model.loss(hidden[:, own], labels[:, own])) if count else 0.0, count))
+        return scores
+
+    def _forward(self, inputs: Tensor, seq_len: int) -> Tensor:
+        # Some kinds of RoPE depend on the length, which in a training is that of the whole sequence.
+        positions = torch.arange(inputs.shape[1], device=self._device)[None]
+        lengths = torch.full_like(positions, seq_len)
+        rope = all_tables(self._model.config, positions, self._model.head_weight.dtype, lengths)
+        hidden: Tensor = self._model(inputs, rope=rope)
+        return hidden

@@ -1,0 +1,91 @@
+"""Steps that a training passes over because the user has named them, or one of their samples.
+
+A skipped step keeps its number and its samples, and neither reads them nor changes the model. So all other
+steps have the data that they would have had, and several spikes of one curve can be named at once.
+"""
+
+import itertools
+import math
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill.checkpoint_index import State
+from tokenmill.errors import ConfigError
+
+__all__ = ["SKIP_OPTIONS", "SkippedData", "format_ranges", "parse_ranges"]
+
+SKIP_OPTIONS = ("skip_steps", "skip_samples")
+
+
+def parse_ranges(value: int | str | Sequence[int | str], *, where: str, at_least: int) -> tuple[range, ...]:
+    """Return numbers and ranges in order, joined where they touch; raises ConfigError if one is malformed.
+
+    >>> parse_ranges("60-62, 50,63", where="skip_steps", at_least=1)
+    (range(50, 51), range(60, 64))
+    """
+    text = str(value) if isinstance(value, int | str) else ",".join(map(str, value))
+    ranges = []
+    for word in text.replace(",", " ").split():
+        match = re.fullmatch(r"(\d{1,18})(?:-(\d{1,18}))?", word)
+        if match is None or not at_least <= int(match[1]) <= int(match[2] or match[1]):
+            expected = f"numbers from {at_least} on, or FIRST-LAST, as in 50,60-62"
+            raise ConfigError("not a number or a range", where=where, expected=expected, got=word)
+        ranges.append(range(int(match[1]), int(match[2] or match[1]) + 1))
+    return _join(ranges)
+
+
+def format_ranges(ranges: Iterable[range]) -> str:
+    """Return the text that ``parse_ranges`` reads."""
+    return ",".join(f"{each[0]}-{each[-1]}" if len(each) > 1 else str(each[0]) for each in _join(ranges))
+
+
+def _join(ranges: Iterable[range]) -> tuple[range, ...]:
+    joined: list[range] = []
+    for each in sorted(ranges, key=lambda each: each.start):
+        if joined and each.start <= joined[-1].stop:
+            joined[-1] = range(joined[-1].start, max(joined[-1].stop, each.stop))
+        else:
+            joined.append(each)
+    return tuple(joined)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SkippedData:
+    """The values of ``skip_steps`` and ``skip_samples``."""
+
+    steps: tuple[range, ...] = ()
+    samples: tuple[range, ...] = ()
+
+    @classmethod
+    def parse(cls, options: Mapping[str, Any]) -> "SkippedData":
+        """Read both from the options of a training; raises ConfigError if one is malformed."""
+        return cls(
+            steps=parse_ranges(options.get("skip_steps", ""), where="skip_steps", at_least=1),
+            samples=parse_ranges(options.get("skip_samples", ""), where="skip_samples", at_least=0),
+        )
+
+    def holds(self, step: int, samples: range) -> bool:
+        """Return whether a step with these samples is skipped."""
+        has_sample = any(each.start < samples.stop and samples.start < each.stop for each in self.samples)
+        return has_sample or any(step in each for each in self.steps)
+
+    def agrees_with(self, state: State) -> bool:
+        """Return whether the training that wrote a checkpoint has skipped the same, up to that checkpoint."""
+        config = state.extra["config"]
+        theirs = self.parse(config)
+        if theirs == self:
+            return True
+        next_sample = state.consumed_tokens // config["seq_len"] + state.extra["counters"]["skipped_samples"]
+        return (
+            _first_difference(self.steps, theirs.steps) > state.step
+            and _first_difference(self.samples, theirs.samples) >= next_sample
+        )
+
+
+def _first_difference(ours: Sequence[range], theirs: Sequence[range]) -> float:
+    """Return the lowest number that is in only one of two results of ``parse_ranges``."""
+    borders = [[border for each in ranges for border in (each.start, each.stop)] for ranges in (ours, theirs)]
+    pairs = itertools.zip_longest(*borders, fillvalue=math.inf)
+    return next((min(pair) for pair in pairs if pair[0] != pair[1]), math.inf)

@@ -1,0 +1,243 @@
+"""Windows of tokens over shards, each a pure function of its index. This module needs no torch.
+
+    shards end to end ─┬─ TokenStream: windows of seq_len + 1 ids
+                       └─ PackedStream: documents, by best fit
+    a held-out text shorter than a window ──► ShortStream
+
+Windows overlap by one id, so every id but the first is a label exactly once per epoch.
+
+A shard is any random-access source of ids: a token file, or documents tokenized on read (``on_the_fly.py``).
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Protocol, runtime_checkable
+
+import numpy as np
+from numpy.typing import NDArray
+
+from tokenmill.tokens.block_packing import BlockPacking, is_large
+from tokenmill.tokens.packing import pack
+from tokenmill.tokens.shards import TokenSource, document_borders
+
+__all__ = ["IN_BLOCKS", "ShardSpan", "Stream", "Window", "build_stream"]
+
+IN_BLOCKS = "packs_in_blocks"
+"""Counter of a checkpoint: whether best_fit packs large inputs in blocks. Earlier releases never did."""
+_IGNORED = -100
+"""As in ``kernels.cross_entropy``, which imports torch."""
+
+ShardSpan = tuple[TokenSource, int, int]
+"""A shard, and a range [start, end) of its ids."""
+Window = tuple[NDArray[Any], NDArray[Any]]
+"""Inputs and labels, each [S] int64."""
+
+
+class Stream(Protocol):
+    """Random access to windows of tokens."""
+
+    @property
+    def num_tokens(self) -> int:
+        """Ids in all shards."""
+
+    def __len__(self) -> int:
+        """Number of windows."""
+
+    def window(self, index: int) -> Window:
+        """Inputs and labels of one window."""
+
+
+@runtime_checkable
+class DocumentStream(Stream, Protocol):
+    """A stream that knows where its documents begin."""
+
+    def starts(self, index: int) -> NDArray[Any]:
+        """Positions among the inputs of a window at which a document begins."""
+
+
+class TokenStream:
+    """Concatenated shards, cut into windows.
+
+    Args:
+        shards: the shards, in order.
+        seq_len: inputs per window.
+        mask_document_starts: mask the label of each document's first id, which its context cannot predict.
+    """
+
+    def __init__(
+        self, shards: Sequence[TokenSource], *, seq_len: int, mask_document_starts: bool = False
+    ) -> None:
+        self._shards, self._seq_len, self._mask = list(shards), seq_len, mask_document_starts
+        self._starts = np.cumsum([0, *(shard.num_tokens for shard in self._shards)])
+
+    @property
+    def num_tokens(self) -> int:
+        """Ids in all shards."""
+        return int(self._starts[-1])
+
+    def __len__(self) -> int:
+        return max(0, self.num_tokens - 1) // self._seq_len
+
+    def window(self, index: int) -> Window:
+        """Inputs and labels, each [S] int64, of one window."""
+        assert 0 <= index < len(self)
+        first = index * self._seq_len
+        end = first + self._seq_len + 1
+        # each part is copied at once: a view would keep its file open
+        parts = [shard.read(low, high).astype(np.int64) for shard, low, high in self._parts(first, end)]
+        ids = np.concatenate(parts)
+        labels = ids[1:].copy()
+        labels[~np.concatenate([label_mask(*part) for part in self._parts(first + 1, end)])] = _IGNORED
+        if self._mask:
+            labels[self._document_starts(first + 1, end) - first - 1] = _IGNORED
+        return ids[:-1], labels
+
+    def starts(self, index: int) -> NDArray[Any]:
+        """Positions among the inputs of a window at which a document begins."""
+        first = index * self._seq_len
+        return self._document_starts(first, first + self._seq_len) - first
+
+    def spans(self, index: int) -> list[ShardSpan]:
+        """Return where the ids of a window are stored, in order."""
+        return self._parts(index * self._seq_len, (index + 1) * self._seq_len + 1)
+
+    def _parts(self, start: int, end: int) -> list[ShardSpan]:
+        """Shards that hold the ids [start, end), each with the range within it."""
+        parts = []
+        shard_index = int(np.searchsorted(self._starts, start, side="right")) - 1
+        while start < end:
+            base, limit = int(self._starts[shard_index]), int(self._starts[shard_index + 1])
+            stop = min(end, limit)
+            if stop > start:
+                parts.append((self._shards[shard_index], start - base, stop - base))
+            start, shard_index = max(start, stop), shard_index + 1
+        return parts
+
+    def _document_starts(self, start: int, end: int) -> NDArray[Any]:
+        """Positions in [start, end) at which a document begins."""
+        result, position = [], start
+        for shard, low, high in self._parts(start, end):
+            starts = document_borders(shard, low, high)[:-1]
+            result.append(starts[starts >= low] + position - low)
+            position += high - low
+        return np.concatenate(result)
+
+
+def label_mask(shard: TokenSource, start: int, end: int) -> NDArray[np.bool_]:
+    """Whether each id of a shard in [start, end) counts as a label."""
+    mask = shard.counted(start, end)
+    return np.ones(end - start, bool) if mask is None else mask
+
+
+class _WholePacking:
+    """Every shard packed whole, at once."""
+
+    def __init__(self, shards: Sequence[TokenSource], seq_len: int) -> None:
+        self.packings = [pack(shard.ends, seq_len) for shard in shards]
+        self._starts = np.cumsum([0, *map(len, self.packings)])
+
+    def __len__(self) -> int:
+        return int(self._starts[-1])
+
+    def locate(self, index: int) -> tuple[int, list[tuple[int, int]]]:
+        number = int(np.searchsorted(self._starts, index, side="right")) - 1
+        return number, self.packings[number].pieces(index - int(self._starts[number]))
+
+
+class PackedStream:
+    """Whole documents packed into windows by best fit, shard by shard; see ``tokens/packing.py``.
+
+    The first id of each document or document fragment is masked as a label, because its context is unrelated.
+    Attention still sees the whole window, unless the loader masks documents.
+
+    With ``in_blocks`` nothing is packed in advance, and the windows differ; see ``tokens/block_packing.py``.
+    """
+
+    def __init__(self, shards: Sequence[TokenSource], *, seq_len: int, in_blocks: bool = False) -> None:
+        self._shards, self._seq_len = list(shards), seq_len
+        self._packing: BlockPacking | _WholePacking = (
+            BlockPacking(self._shards, seq_len) if in_blocks else _WholePacking(self._shards, seq_len)
+        )
+
+    @property
+    def num_tokens(self) -> int:
+        """Ids in all shards."""
+        return sum(shard.num_tokens for shard in self._shards)
+
+    @property
+    def padding_share(self) -> float:
+        """Fraction of all positions that are padding; in blocks, the id that two pieces share counts too."""
+        used = self.num_tokens
+        if isinstance(self._packing, _WholePacking):
+            used = sum(int(packing.lengths.sum()) for packing in self._packing.packings)
+        return 1 - used / max(1, len(self) * (self._seq_len + 1))
+
+    def __len__(self) -> int:
+        return len(self._packing)
+
+    def window(self, index: int) -> Window:
+        """Inputs and labels, each [S] int64, of one window, padded by repeating the last id."""
+        assert 0 <= index < len(self)
+        shard_index, pieces = self._packing.locate(index)
+        shard = self._shards[shard_index]
+        ids = np.zeros(self._seq_len + 1, np.int64)
+        labels = np.full(self._seq_len + 1, _IGNORED)
+        position = 0
+        for start, end in pieces:
+            stop = position + end - start
+            ids[position:stop] = shard.read(start, end)
+            inner = slice(position + 1, stop)
+            labels[inner] = np.where(label_mask(shard, start + 1, end), ids[inner], _IGNORED)
+            position = stop
+        ids[position:] = ids[position - 1]
+        return ids[:-1], labels[1:]
+
+    def starts(self, index: int) -> NDArray[Any]:
+        """Positions among the inputs of a window at which a document, a fragment or the padding begins."""
+        _, pieces = self._packing.locate(index)
+        positions = np.cumsum([0, *(end - start for start, end in pieces)])
+        return positions[positions < self._seq_len]
+
+    def spans(self, index: int) -> list[ShardSpan]:
+        """Return where the ids of a window are stored, in order."""
+        shard_index, pieces = self._packing.locate(index)
+        return [(self._shards[shard_index], start, end) for start, end in pieces]
+
+
+class ShortStream:
+    """A text of 2 to ``seq_len`` ids as a single window; arguments as in ``TokenStream``.
+
+    The padding follows the text and is masked, so it does not affect the loss.
+    """
+
+    def __init__(
+        self, shards: Sequence[TokenSource], *, seq_len: int, mask_document_starts: bool = False
+    ) -> None:
+        self.num_tokens = sum(shard.num_tokens for shard in shards)
+        assert 2 <= self.num_tokens <= seq_len
+        self._padding = seq_len + 1 - self.num_tokens
+        self._text = TokenStream(
+            shards, seq_len=self.num_tokens - 1, mask_document_starts=mask_document_starts
+        )
+
+    def __len__(self) -> int:
+        return 1
+
+    def window(self, index: int) -> Window:
+        """Inputs and labels, each [S] int64."""
+        inputs, labels = self._text.window(index)
+        padding = (0, self._padding)
+        return np.pad(inputs, padding, mode="edge"), np.pad(labels, padding, constant_values=_IGNORED)
+
+    def starts(self, index: int) -> NDArray[Any]:
+        """Positions among the inputs at which a document begins."""
+        return self._text.starts(index)
+
+
+def build_stream(
+    shards: Sequence[TokenSource], options: Mapping[str, Any], *, in_blocks: bool
+) -> TokenStream | PackedStream:
+    """Return the stream that a training with these options reads; ``in_blocks`` is its ``IN_BLOCKS``."""
+    seq_len = options["seq_len"]
+    if options["packing"] == "cut":
+        return TokenStream(shards, seq_len=seq_len, mask_document_starts=options["mask_document_starts"])
+    return PackedStream(shards, seq_len=seq_len, in_blocks=in_blocks and is_large(shards, seq_len))

@@ -1,0 +1,310 @@
+"""``tokenmill samples`` against the batches that the model of a real run was given."""
+
+import json
+import math
+import random
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+import tokenizers
+from lib.runs import job_spec, manifest_checksums, write_yaml
+from typer.testing import CliRunner
+
+from tokenmill import cli
+from tokenmill.executors.run_state import folders_of
+from tokenmill.training.learner import Learner
+from tokenmill.training.parallel_model import ParallelModel
+
+NUM_DOCUMENTS = 90
+MODEL = {"vocab_size": NUM_DOCUMENTS + 1, "hidden_size": 16, "num_layers": 1, "num_heads": 2}
+MODEL |= {"num_kv_heads": 1, "head_dim": 8, "intermediate_size": 16}
+TRAINER = {"model": MODEL, "seq_len": 16, "batch_size": "0:2 96:4", "microbatch_size": 2, "num_steps": 8}
+TRAINER |= {
+    "checkpoint_every_steps": 2,
+    "keep_checkpoints": 9,
+    "schedule": {"warmup_steps": 1},
+    "device": "cpu",
+}
+GUARD = "guard={spike_factor: 3, spike_window_steps: 2, max_roll_backs: 2}"
+
+
+def call(*words, code=0):
+    result = CliRunner().invoke(cli.app, list(map(str, words)))
+    assert result.exit_code == code, result.output
+    return result.output if code else result.stdout
+
+
+class Training:
+    """A run on documents that each repeat a word of their own, so that an id names its document."""
+
+    def __init__(self, folder, monkeypatch):
+        self.folder = folder
+        self.run_dir = folder / "run"
+        self.passes = []
+        self.spikes = []  # inputs of the batches whose loss is raised
+        self.spike_passes = set()
+        self.spike_factor = 10
+        self._write_inputs()
+        inputs = {"documents": "documents", "tokenizer": "tokenizer"}
+        merge = {"target_tokens": 400, "chunk_tokens": 60}
+        self.jobs = {
+            "tokens": job_spec(
+                "tokenmill.data.tokenize.run", inputs, {"heldout_share": 0.1, "by_source": True}
+            ),
+            "merge": job_spec("tokenmill.tokens.merge.run", {"tokens": "tokens.train"}, merge),
+            "train": {"entry": "tokenmill.training.trainer.run", "layout": "gang", "config": TRAINER},
+        }
+        self.jobs["train"] |= {"inputs": {"tokens": "merge.tokens"}, "resources": {"tasks": 1}}
+        self._listen(monkeypatch)
+
+    def _write_inputs(self):
+        words = {"<|endoftext|>": 0} | {f"w{number}": number for number in range(1, NUM_DOCUMENTS + 1)}
+        tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel(words, "w1"))
+        tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+        tokenizer.add_special_tokens(["<|endoftext|>"])
+        tokenizer.save(str(self.folder / "tokenizer.json"))
+        (self.folder / "documents").mkdir()
+        for number in range(1, NUM_DOCUMENTS + 1):
+            text = f"w{number} " * random.Random(number).randint(1, 24)
+            with (self.folder / f"documents/{number % 3}.jsonl").open("a") as file:
+                row = {"id": str(number), "url": f"https://example.org/\x1b[2J{number}", "text": text}
+                print(json.dumps(row), file=file)
+
+    def _listen(self, monkeypatch):
+        learn = Learner.learn
+        backward = ParallelModel.backward
+
+        def learning(learner, step, **options):
+            self.step = step
+            return learn(learner, step, **options)
+
+        def passing(model, batches, num_valid, **options):
+            total = backward(model, batches, num_valid, **options)
+            rows = [row for batch in batches for row in batch.inputs.tolist()]
+            self.passes.append({"step": self.step, "rows": rows, "loss": float(total) / num_valid})
+            if len(self.passes) in self.spike_passes:
+                self.spikes.append(rows)
+            return total * self.spike_factor if rows in self.spikes else total
+
+        monkeypatch.setattr(Learner, "learn", learning)
+        monkeypatch.setattr(ParallelModel, "backward", passing)
+
+    def run(self, *settings, options=(), code=0):
+        inputs = {
+            "documents": str(self.folder / "documents"),
+            "tokenizer": str(self.folder / "tokenizer.json"),
+        }
+        recipe = write_yaml(
+            self.folder / "recipe.yaml", {"name": "test", "inputs": inputs, "jobs": self.jobs}
+        )
+        sets = [word for each in settings for word in ("--set", f"jobs.train.config.{each}")]
+        return call(
+            "run", recipe, "--run-dir", self.run_dir, "--executor", "local", *sets, *options, code=code
+        )
+
+    def show(self, *words):
+        return json.loads(call("samples", self.run_dir, *words, "--json"))
+
+    def job(self, name):
+        return Path(folders_of(str(self.run_dir))[name].url)
+
+    def check(self, *words, has_names=True):
+        """Compare every step with the last pass that had its number."""
+        last = {each["step"]: each for each in self.passes}
+        shown = self.show(",".join(map(str, last)), *words)
+        assert len(shown["steps"]) == len(last)
+        for step in shown["steps"]:
+            compare(step, last[step["step"]], has_names=has_names)
+        return shown
+
+    def make_earlier(self):
+        """Remove what earlier releases did not write."""
+        for path in self.run_dir.glob("jobs/*/starts.json"):
+            path.unlink()
+            shutil.rmtree(path.parent / "curves")
+
+
+def compare(step, fed, *, has_names=True):
+    for sample, row in zip(sorted(step["samples"], key=lambda each: each["index"]), fed["rows"], strict=True):
+        ids = []
+        for document in sample["documents"]:
+            own = [int(word[1:]) if word[0] == "w" else 0 for word in document["text"].split()]
+            assert len(own) == document["num_tokens"]
+            number = own[0] or int(document["id"] or 0)
+            names = [str(number), f"{number % 3}.jsonl", f"https://example.org/\x1b[2J{number}"]
+            assert [document[key] for key in ("id", "source", "url")] == (names if has_names else [""] * 3)
+            assert set(own) <= {0, number}
+            ids += own
+        assert (ids + ids[-1:] * len(row))[: len(row)] == row
+
+
+@pytest.fixture
+def training(tmp_path, monkeypatch):
+    return Training(tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("packing", "masks", "in_blocks"),
+    [("cut", True, False), ("best_fit", False, False), ("best_fit", True, True)],
+)
+def test_documents_and_losses_are_those_of_the_training(training, monkeypatch, packing, masks, in_blocks):
+    if in_blocks:
+        monkeypatch.setattr("tokenmill.tokens.block_packing._MAX_WHOLE_PIECES", 0)
+    training.jobs["train"]["inputs"]["other"] = "tokens.heldout"
+    training.run(f"packing={packing}", f"mask_documents={masks}", "mixture={tokens: 1, other: '0:0 100:1'}")
+    shutil.rmtree(training.job("tokens") / "data/train")
+    shutil.rmtree(training.folder / "documents")
+    training.run_dir = training.run_dir.rename(training.folder / "moved")
+    shown = training.check("--loss")
+    assert [step["checkpoint_step"] for step in shown["steps"]] == [2, 2, 2, 2, 4, 4, 6, 6]
+    assert "No earlier checkpoint" in shown["notes"][0]
+    for step in shown["steps"][2::2]:
+        assert step["loss"] == pytest.approx(training.passes[step["step"] - 1]["loss"], rel=1e-5)
+        losses = [sample["loss"] for sample in step["samples"]]
+        assert losses == sorted(losses, reverse=True)
+    page = training.show(7, "--loss", "--offset", 1, "--limit", 2)
+    assert page["steps"][0]["samples"] == shown["steps"][6]["samples"][1:3]
+    assert page["notes"] == ["2 of 4 samples of a step are not shown."]
+
+
+def test_rollbacks_also_of_an_earlier_release(training):
+    training.spike_passes = {4, 8}
+    training.run(GUARD)
+    assert [each["step"] for each in training.passes] == [1, 2, 3, 4, 3, 4, 5, 6, 5, 6, 7, 8]
+    for _ in range(2):
+        notes = training.check()["notes"]
+        for note, fed in zip(notes, training.passes[3:8:4], strict=True):
+            option = re.search(r"--first-sample \d+", note)[0].split()
+            compare(training.show(fed["step"], *option)["steps"][0], fed)
+        training.make_earlier()
+        for step in (2, 4, 6):
+            shutil.rmtree(training.job("train") / f"progress/step-{step:06d}", ignore_errors=True)
+    shutil.rmtree(training.run_dir / "events")
+    assert "may be the samples of another step" in training.show(5)["notes"][0]
+
+
+@pytest.mark.parametrize("factor", [10, math.nan])
+def test_the_commands_in_the_error_show_the_data_and_continue_without_it(training, factor):
+    training.spike_passes = {5, 6, 7}
+    training.spike_factor = factor
+    settings = (GUARD, "guard.max_skipped_steps=2", "checkpoint_every_steps=4")
+    output = " ".join(training.run(*settings, code=1).split())
+    show = shlex.split(re.search(r"`tokenmill (samples .*?)`", output)[1])
+    compare(json.loads(call(*show, "--json"))["steps"][0], training.passes[6])
+    compare(training.show(show[2])["steps"][0], training.passes[6])
+    del training.passes[4:]
+    training.spike_passes = set()
+    skip = re.search(r"`(--set .*?)`", output)[1].split()
+    assert "continues from the checkpoint of step 4" in " ".join(
+        training.run(*settings, options=skip).split()
+    )
+    assert [each["step"] for each in training.passes] == [1, 2, 3, 4, 8]
+    training.check()
+    assert "Step 6 is skipped" in training.show(6)["notes"][-1]
+
+
+def test_a_training_continues_before_the_skipped_steps_as_if_it_had_always_skipped_them(training):
+    training.run()
+    whole = [each["rows"] for each in training.passes]
+    training.run("skip_steps=4-5,8")
+    assert [each["rows"] for each in training.passes[8:]] == [whole[2], whole[5], whole[6]]
+    assert training.check("--loss")["steps"][2]["checkpoint_step"] == 2
+    weights = "progress/step-000008/shard-00000.safetensors"
+    continued = (training.job("train") / weights).read_bytes()
+    training.run_dir = training.folder / "anew"
+    training.run("skip_steps=[4, 5, 8]")
+    assert (training.job("train") / weights).read_bytes() == continued
+
+
+def test_a_branch_with_other_options_leads_back_to_its_trunk(training):
+    training.spike_passes = {3}
+    config = TRAINER | {"start": "state", "num_steps": 11, "batch_size": 6, "seq_len": 12, "seed": 5}
+    inputs = {"tokens": "tokens.train", "checkpoint": "train.checkpoint"}
+    training.jobs["branch"] = training.jobs["train"] | {"config": config, "inputs": inputs}
+    training.run(GUARD)
+    assert "--job train" in call("samples", training.run_dir, 1, code=1)
+    for _ in range(2):
+        step = training.check("--job", "branch", "--loss")["steps"][8]
+        assert step["loss"] == pytest.approx(training.passes[9]["loss"], rel=1e-5)
+        training.make_earlier()
+    shutil.rmtree(training.job("train"))
+    assert "a step after 8" in call("samples", training.run_dir, 8, code=1)
+
+
+def test_on_the_fly(training):
+    inputs = {"documents": "documents", "tokenizer": "tokenizer"}
+    train = {"entry": "tokenmill.training.on_the_fly.run", "inputs": inputs | {"tokens": "index.train"}}
+    training.jobs = {
+        "index": job_spec("tokenmill.data.text_index.run_index", inputs),
+        "train": training.jobs["train"] | train | {"config": {"trainer": TRAINER}},
+    }
+    training.run()
+    training.run(options=shlex.split(training.check()["steps"][6]["skip_option"]))
+    assert [each["step"] for each in training.passes[8:]] == [8]
+
+
+def test_fitted_weights(training):
+    (weights := training.folder / "weights.json").write_text('{"weights": {"0": 1, "1": 2, "2": 0}}')
+    training.jobs["train"]["inputs"] = {"tokens": "tokens.train", "weights": "weights"}
+    training.run(options=["--set", f"inputs+={{weights: {weights}}}"])
+    assert {each["input"] for each in training.check()["steps"][7]["samples"]} == {"tokens/0", "tokens/1"}
+
+
+def test_foreign_token_files_show_their_text(training):
+    ids = [each for number in range(1, 40) for each in [number] * (number % 9 + 1) + [0]]
+    np.save(training.folder / "ids.npy", np.array(ids, np.uint16))
+    training.jobs = {"train": training.jobs["train"] | {"inputs": {"tokens": "documents"}}}
+    files = f"[{training.folder}/ids.npy, {training.folder}/tokenizer.json]"
+    training.run(options=["--set", f"inputs.documents={files}"])
+    training.check(has_names=False)
+
+
+def test_a_repair_of_an_earlier_release_s_shards_writes_them_as_they_were(training, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("tokenmill.executors.ledger._REVISION", 1)
+        training.run()
+    record = training.job("tokens") / "job.yaml"
+    record.write_text(record.read_text().replace('"revision": 1,', ""))
+    before = manifest_checksums(training.run_dir)
+    next(training.job("tokens").glob("data/train/**/*.tokens")).unlink()
+    CliRunner().invoke(cli.app, ["verify", str(training.run_dir), "--repair"])
+    training.run()
+    call("verify", training.run_dir)
+    assert manifest_checksums(training.run_dir) == before
+    assert "without provenance" in training.check(has_names=False)["notes"][0]
+
+
+def test_a_run_on_s3(training, s3_base):
+    training.run_dir = s3_base
+    training.run("num_steps=3")
+    assert training.check("--loss")["steps"][2]["loss"] == pytest.approx(training.passes[2]["loss"], rel=1e-5)
+
+
+def test_the_command_writes_nothing_imports_no_torch_and_explains_bad_input(training):
+    training.run("num_steps=2")
+    files = {path: path.lstat().st_mtime_ns for path in training.run_dir.rglob("*")}
+    words = [sys.executable, "-X", "importtime", "-m", "tokenmill.cli", "samples", training.run_dir, "2"]
+    done = subprocess.run(words, capture_output=True, text=True, check=True)
+    assert "https://example.org/[2J" in done.stdout
+    assert not re.search(r"\| +torch$", done.stderr, re.MULTILINE)
+    assert "by the checkpoint of step 2" in call("samples", training.run_dir, 2, "--loss")
+    assert files == {path: path.lstat().st_mtime_ns for path in training.run_dir.rglob("*")}
+    for arguments, message in {
+        "0": "from 1 on",
+        "2-1": "FIRST-LAST",
+        "1-99999999999": "1 to 2",
+        "1-2 --first-sample 0": "one batch",
+        "1 --job merge": "no pretraining",
+    }.items():
+        assert message in call("samples", training.run_dir, *arguments.split(), code=1)
+    assert "FIRST-LAST" in training.run("skip_steps=x", code=1)
+    moved = (training.folder / "tokenizer.json").rename(training.folder / "moved.json")
+    assert "--tokenizer FILE" in training.show(1)["notes"][0]
+    shutil.rmtree(training.job("train") / "progress")
+    assert "no checkpoint" in training.check("--tokenizer", moved, "--loss")["notes"][0]
