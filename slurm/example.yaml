@@ -35,6 +35,7 @@ poll_seconds: 15          # time between two polls of the queue
 core_hour_cost: 0.0       # in any currency; `plan`, `status` and the report show the price
 gpu_hour_cost: 0.0
 notify: []                # get alerts, and a run's end: mailto:ADDRESS, file:PATH or env:NAME with a webhook's URL
+tracking: {}              # for every recipe, such as {trackers: [wandb], entity: my-team, offline: true}
 mail:                     # how mail leaves this site
   program: sendmail       # or an smtp_host, smtp_port
   sender: ""              # you at this host

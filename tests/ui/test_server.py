@@ -68,6 +68,9 @@ def test_links_and_records_that_lead_outside_are_refused(runs, copy, tmp_path):
     [log] = copy.glob("jobs/train-*/logs/*")
     log.unlink()
     log.symlink_to(private)
+    [shard] = copy.glob("jobs/tokens-*/data/train/*")
+    shard.unlink()
+    shard.symlink_to(runs / "first" / shard.relative_to(copy))
     (copy.parent / "linked").symlink_to(runs / "first")
     record = json.loads((copy / "run.json").read_text())
     for row in record["jobs"]:
@@ -79,7 +82,6 @@ def test_links_and_records_that_lead_outside_are_refused(runs, copy, tmp_path):
         assert get("view", run="forged").status_code == 403
         for name in ("linked", "../served/first", str(runs / "first")):
             assert get("view", run=name).status_code == 404
-        # The copy's training has read the tokens of the original.
         assert "outside the folders that are served" in get("samples", run="first", step=1).text
 
 

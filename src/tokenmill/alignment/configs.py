@@ -7,8 +7,8 @@ from typing import ClassVar, Literal
 
 from tokenmill.alignment.planning.work import PART_EXAMPLES, HeldModel, Work
 from tokenmill.errors import ConfigError
+from tokenmill.executors.planning.tracking import TrackerKind
 from tokenmill.executors.ports import Ports
-from tokenmill.training.monitoring.trackers import TrackerKind
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.schedules.lr import CustomShape, LearningRateSchedule, Shape
@@ -139,7 +139,7 @@ class TuningConfig(ModelOptions):
     """A rank that costs a fifth of the speed for so long is reported as a node to replace; the first alert
     comes sooner. 0: ranks are not timed."""
     trackers: tuple[TrackerKind, ...] = ()
-    """Trackers that get metrics and samples: tensorboard, wandb, trackio, if installed."""
+    """Trackers of this job alone, beside those of the recipe's section ``tracking``."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

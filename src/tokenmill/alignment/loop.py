@@ -5,6 +5,7 @@ number. So an attempt that is killed anywhere resumes to the same bits.
 """
 
 import math
+import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -139,7 +140,7 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
         raise
     finally:
         saver.watch.status.write()
-        monitor.close()
+        monitor.close(sys.exception())
     with task.doing("saving", "the result"), saver.watch.status.timing("checkpoints"):
         _hand_over(session, method.updaters[0], method.num_steps)
     saver.watch.status.write()

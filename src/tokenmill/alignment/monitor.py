@@ -9,7 +9,8 @@ from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.session import Session
 from tokenmill.training.monitoring.metrics import TimeLeft, finite, peak_memory_bytes
 from tokenmill.training.monitoring.status import StatusWriter
-from tokenmill.training.monitoring.trackers import open_trackers
+from tokenmill.training.tracking.tracked_job import track_job
+from tokenmill.values import plain
 
 __all__: list[str] = []
 
@@ -66,8 +67,9 @@ class Monitor:
     ) -> None:
         task = self._task = session.task
         self._device, self._num_steps, self._records = session.world.device, num_steps, records
-        kinds = () if task.rank else config.trackers
-        self._trackers = open_trackers(kinds, task.progress_url, project=task.job.name)
+        last_step = records[-1]["step"] if records else 0
+        self._tracked = track_job(task, plain(config), config.trackers, step=last_step)
+        self._tracked.log_records(records)
         self._time_left = TimeLeft()
         self._status = status
         self._report = status.report if status else task.tell
@@ -83,9 +85,8 @@ class Monitor:
         )
         if self._status:
             self._status.add_point(step, {"tokens_per_second": self._status.tokens_per_second, **numbers})
-        self._trackers.log(numbers, step=step)
-        if "samples" in metrics:
-            self._trackers.log_table("samples", metrics["samples"], step=step)
+        self._tracked.log(self._records[-1], step=step)
+        self._tracked.flush()
         names = [*PLOTS, *(f"heldout_{name}" for name in PLOTS)]
         words = [
             f"step {step} of {self._num_steps}",
@@ -97,9 +98,9 @@ class Monitor:
         left_seconds = self._time_left.after_step(step, self._num_steps)
         self._report(", ".join(words[:2]), left_seconds=left_seconds)
 
-    def close(self) -> None:
-        """Flush the trackers."""
-        self._trackers.close()
+    def close(self, error: BaseException | None = None) -> None:
+        """Flush the trackers, and let them know of the error that ends the attempt."""
+        self._tracked.close(error)
 
     def hand_over(self) -> None:
         """Write the port ``metrics`` and the figures of the report."""

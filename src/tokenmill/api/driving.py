@@ -28,6 +28,7 @@ from tokenmill.api.notifications import (
 from tokenmill.api.options import ControllerOption, DetachOption, Output, is_main_thread, stdout_to_stderr
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement, site_of
 from tokenmill.api.plan_view import show_plan
+from tokenmill.api.tracking import with_tracking
 from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import JobError, StorageError
 from tokenmill.executors import secrets, worker
@@ -110,6 +111,7 @@ def start_run(
     executor = make_executor(placement, run_dir, only_look=manner.dry_run)
     check_kind(manner.controller, executor)
     loaded, estimates = fit_recipe(run.recipe, run.file, run_dir, manner.hardware, run.overrides)
+    loaded = with_tracking(loaded, site_of(executor), run_dir)
     if run.file:  # evaluate has no file, and names the weights itself
         print_commits(loaded, run_dir, output)
     if manner.dry_run:

@@ -42,6 +42,7 @@ COMMANDS = {
     "cancel": "stop running and queued tasks",
     "nodes": "list the nodes that a run avoids; --exclude, --clear",
     "report": "write report.json and report.html",
+    "sync": "send curves and scores to W&B, TensorBoard, MLflow or trackio",
     "inspect": "show what was kept and dropped, by domain; --search",
     "tokens": "show a token shard or a run's examples as text; --verify",
     "samples": "show the documents of a training's step; --loss",

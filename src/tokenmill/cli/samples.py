@@ -14,6 +14,7 @@ from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.tokens import load_named_tokenizer
 from tokenmill.errors import ConfigError
 from tokenmill.html.units import printable
+from tokenmill.object_store.confinement import confined_to
 from tokenmill.telemetry import Throttle
 from tokenmill.tokens.special import END_TOKEN
 from tokenmill.training.samples.lookup import SampleLookup, SampleQuery
@@ -64,6 +65,12 @@ class SamplesOptions:
             help="Import this module if the checkpoint names a custom layer in it. Repeatable.",
         ),
     ] = None
+    within: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--within", metavar="FOLDER", help="Read only below these, as tokenmill ui does. Repeatable."
+        ),
+    ] = None
 
 
 @command
@@ -80,8 +87,6 @@ def samples(
         raise ConfigError("no step is named", where="STEPS", expected="such as 50 or 60-62", got=repr(steps))
     if options.first_sample is not None and sum(map(len, ranges)) > 1:
         raise ConfigError("--first-sample names one batch", where="STEPS", expected="one step", got=steps)
-    lookup = _open_lookup(run_dir, options, output)
-    lookup.check_step(ranges[-1][-1])
     query = SampleQuery(
         first_sample=options.first_sample,
         with_loss=options.loss,
@@ -89,7 +94,10 @@ def samples(
         offset=options.offset,
         limit=options.limit,
     )
-    found = [lookup.describe(step, query) for step in itertools.chain(*ranges)]
+    with confined_to(options.within or ()):
+        lookup = _open_lookup(run_dir, options, output)
+        lookup.check_step(ranges[-1][-1])
+        found = [lookup.describe(step, query) for step in itertools.chain(*ranges)]
     value = {"job": lookup.job, "notes": lookup.notes, "steps": found}
     documents = [each for step in found for sample in step["samples"] for each in sample["documents"]]
     names = dict.fromkeys(_one_line(each["url"] or each["id"]) for each in documents)

@@ -30,6 +30,7 @@ from tokenmill.executors.job import Piece, Shard, Sharding, Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.engine import task_engine
+from tokenmill.training.tracking.tracked_job import TrackedJob, track_job
 from tokenmill.values import check_range
 
 __all__ = ["FollowConfig", "run"]
@@ -96,13 +97,23 @@ def run(config: FollowConfig, task: Task) -> None:
     evaluation = config.evaluation  # validated now, not when the first checkpoint appears
     task_engine(evaluation.engine, task)
     check_questions(list(read_items(evaluation, task, make_task_manager(evaluation, task))), evaluation)
-    folder, results = _folder_of(config.folder, task), StepResults(task)
+    results = StepResults(task)
+    with track_job(task, task.job.config) as tracked:
+        tracked.log_records(map(results.read_record, results.steps()))
+        _follow(config, task, results, tracked)
+    results.write_outputs()
+
+
+def _follow(config: FollowConfig, task: Task, results: StepResults, tracked: TrackedJob) -> None:
+    folder = _folder_of(config.folder, task)
     done, since = set(results.steps()), time.monotonic()
     while True:
         available = checkpoint.list_steps(folder)
         if new := _select_steps(config, [step for step in available if step not in done]):
             task.tell(f"evaluating step {new[0]}, {len(new) - 1} more pending")
-            _evaluate(evaluation, task, results, checkpoint.step_folder(folder, new[0]), new[0])
+            _evaluate(config.evaluation, task, results, checkpoint.step_folder(folder, new[0]), new[0])
+            tracked.log_records(map(results.read_record, {new[0]} & set(results.steps())))  # unless missed
+            tracked.flush()
             done.add(new[0])
             since = time.monotonic()
         elif _is_finished(config, max((*available, *done), default=0), time.monotonic() - since):
@@ -110,7 +121,6 @@ def run(config: FollowConfig, task: Task) -> None:
         else:
             task.tell(f"{len(done)} evaluated, waiting for the next checkpoint")
             _sleep(task, config.poll_seconds)
-    results.write_outputs()
 
 
 def _folder_of(name: str, task: Task) -> str:

@@ -22,7 +22,7 @@ from tokenmill.evaluation.backend import EvaluationRanks, ModelBackend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.evaluator import check_questions, make_header, make_task_manager, read_items
 from tokenmill.evaluation.metrics import Record
-from tokenmill.evaluation.step_results import StepResults, scores_of
+from tokenmill.evaluation.step_results import StepResults
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.planning.estimate import checker, continues, estimator
 from tokenmill.executors.ports import Ports, ports, role
@@ -150,13 +150,20 @@ class EvaluationHook:
             self._done_steps = set(gather_objects(self._results.steps(), model.layout.everyone)[0])
         if step in self._done_steps:
             self._done_steps.remove(step)  # a rollback after a loss spike repeats it with other weights
-            return {}
+            return {} if self._task.rank else self._read_scores(step)
         backend = self._make_backend(step, model)
         records = self._evaluate(backend)
         if self._task.rank:
             return {}
-        results = self._results.keep(step, make_header(self._config, backend, self._manager), records)
-        return {f"evaluation/{name}": value for name, value in scores_of(results).items()}
+        self._results.keep(step, make_header(self._config, backend, self._manager), records)
+        return self._read_scores(step)
+
+    def read_records(self) -> list[dict[str, Number]]:
+        """Return the scores of all evaluated steps, for a tracker that lacks them."""
+        return list(map(self._results.read_record, self._results.steps()))
+
+    def _read_scores(self, step: int) -> dict[str, Number]:
+        return {name: value for name, value in self._results.read_record(step).items() if name != "step"}
 
     def _make_backend(self, step: int, model: ParallelModel) -> ModelBackend:
         state = State(

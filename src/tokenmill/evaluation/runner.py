@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError
+from tokenmill.evaluation.analysis.tracking import track_results
 from tokenmill.evaluation.evaluate_config import DetailsMergeConfig, EvaluateConfig
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details, report, summarise
@@ -126,3 +127,4 @@ def _write_results(header: Record, records: Sequence[Record], task: Task, name: 
     with task.output(f"results/{name or 'results'}.json") as file:
         file.write(storage.dump_json(results, indent=1))
     report(results, task, name)
+    track_results(results, task, name)

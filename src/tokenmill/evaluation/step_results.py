@@ -12,7 +12,7 @@ from typing import Any
 
 from tokenmill import checkpoint, storage
 from tokenmill.errors import InputError
-from tokenmill.evaluation.analysis.scorecard import primary_score
+from tokenmill.evaluation.analysis.tracking import record_of_results, scores_of
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import report, summarise
 from tokenmill.executors.job import Task
@@ -42,6 +42,10 @@ class StepResults:
         scores = ", ".join(f"{name} {value:.4f}" for name, value in scores_of(results).items())
         self._task.log.info("step %d: %s", step, scores)
         return results
+
+    def read_record(self, step: int) -> dict[str, Any]:
+        """Return the scores of an evaluated step, as trackers get them."""
+        return record_of_results(storage.read_json(self._results(step)))
 
     def write_outputs(self) -> None:
         """Turn all stored steps into outputs of the job, and plot the scores.
@@ -73,20 +77,3 @@ class StepResults:
 
 def _name(step: int) -> str:
     return checkpoint.step_folder("", step).lstrip("/")
-
-
-def scores_of(results: Results) -> dict[str, float]:
-    """Benchmark, group or text -> its primary score; bits per byte for texts.
-
-    >>> metrics = {"accuracy_per_character": {"value": 0.5}, "bits_per_byte": {"value": 1.5}}
-    >>> tasks = {"animals": {"metrics": metrics}, "mmlu:anatomy": {"metrics": metrics}}
-    >>> scores_of({"tasks": tasks, "groups": {"mmlu": {"metrics": metrics}}})
-    {'animals': 0.5, 'mmlu': 0.5}
-    """
-    entries = {**results["tasks"], **results["groups"]}
-    return {
-        name: score["value"]
-        for name, entry in entries.items()
-        if ":" not in name
-        and (score := primary_score(entry) or entry["metrics"].get("bits_per_byte")) is not None
-    }

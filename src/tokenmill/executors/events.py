@@ -33,6 +33,7 @@ EventKind = Literal[
     "checkpoint_skipped",
     "code_changed",
     "no_heldout",
+    "tracker_outage",
 ]
 _log = logging.getLogger("tokenmill.events")
 

@@ -229,6 +229,8 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     # These are stored beside the recipe, where queued tasks and controllers of earlier releases ignore them.
     hardware = recorded.pop("hardware") or before.get("hardware")
     sweep: Any = recorded.pop("sweep") or before.get("sweep")
+    if (tracking := recorded.pop("tracking")) is None:
+        tracking = before.get("tracking")
     value = {
         "format": _FORMAT,
         "name": recipe.name,
@@ -237,6 +239,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         "recipe": recorded,
         "jobs": rows,
         **({"hardware": hardware} if hardware else {}),
+        **({"tracking": tracking} if tracking else {}),
         **({"sweep": sweep} if sweep and sweep["jobs"].keys() <= nodes.keys() else {}),
     }
     storage.write_atomic(url, storage.dump_json(value, indent=1))

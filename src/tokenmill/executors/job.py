@@ -318,6 +318,8 @@ class Recipe:
     """The GPUs that it was planned for; None: a run keeps those it has recorded. Not part of any identity."""
     sweep: Sweep | None = None
     """The jobs that a sweep has copied; None: a run keeps the record of these jobs, if it has one."""
+    tracking: Mapping[str, Any] | None = None
+    """The values of a ``TrackingConfig`` that were given; None: a run keeps those it has recorded."""
 
     def __post_init__(self) -> None:
         names = [job.name for job in self.jobs]

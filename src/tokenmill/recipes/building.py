@@ -62,6 +62,7 @@ def build_recipe(draft: RecipeDraft) -> Recipe:
         secrets=draft.secrets,
         results=finder.results,
         budget=draft.budget_split,
+        tracking=draft.tracking,
     )
 
 

@@ -30,6 +30,7 @@ class RecipeDraft:
     need_inputs: bool = True
     """Whether the inputs must exist. If not, as for a simulation, no pass asks a server for anything."""
     name: str = ""
+    tracking: Mapping[str, Any] | None = None
     secrets: Mapping[str, str] = field(default_factory=dict)
     optional_inputs: frozenset[str] = frozenset()
     """Inputs that are an empty list in the file, and so may stay without paths."""

@@ -13,6 +13,7 @@ from tokenmill.executors.inputs.finder import is_bare_name
 from tokenmill.executors.inputs.task_limit import with_task_limits
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.named_files import find, is_path, named_files
+from tokenmill.executors.planning.tracking import TrackingConfig
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.building import build_job, build_recipe
 from tokenmill.recipes.continued import drop_unused_tokenizing, move_partial_models
@@ -63,6 +64,7 @@ class _RecipeFile:
     budget: Mapping[str, Any] | None = None
     new_tokens: Mapping[str, Any] | None = None
     sweep: Mapping[str, Any] | None = None
+    tracking: Mapping[str, Any] | None = None
 
 
 # These four passes import their module only for a recipe that needs it, so that other commands start sooner.
@@ -211,6 +213,7 @@ def read_draft(values: config.Values, overrides: Sequence[str], *, need_inputs: 
         raise ConfigError(
             "a recipe without jobs", where=values.place.source, expected="jobs: {name: {entry: ...}}"
         )
+    config.build(TrackingConfig, file.tracking or {}, values.place.at("tracking"))
     return RecipeDraft(
         name=file.name,
         jobs=resolve_job_references(file.jobs, file.jobs, values.place.at("jobs")),
@@ -224,6 +227,7 @@ def read_draft(values: config.Values, overrides: Sequence[str], *, need_inputs: 
         benchmarks=file.benchmarks if "benchmarks" in values.mapping else None,
         budget=file.budget,
         new_tokens=file.new_tokens,
+        tracking=file.tracking,
     )
 
 

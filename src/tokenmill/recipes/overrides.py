@@ -18,7 +18,17 @@ __all__ = [
     "refuse_unused_minutes",
 ]
 
-_RECIPE_KEYS = ("name", "inputs", "jobs", "secrets", "benchmarks", "budget", "new_tokens", "sweep")
+_RECIPE_KEYS = (
+    "name",
+    "inputs",
+    "jobs",
+    "secrets",
+    "benchmarks",
+    "budget",
+    "new_tokens",
+    "sweep",
+    "tracking",
+)
 _WITHOUT_SECTION = {
     "benchmarks": "after the run: tokenmill evaluate RUN --suite NAME",
     "budget": "the recipe chat-model has one; a job size takes --set jobs.size.config.minutes=N",

@@ -5,7 +5,7 @@
 An attempt that is stopped during a hook saves the step, and the next attempt starts with the hook.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Protocol
 
 import torch
@@ -45,11 +45,11 @@ class HookRunner:
     def __init__(self, hook: Hook | None, task: Task, tracker: Tracker, num_steps: int) -> None:
         self._hook, self._task, self._tracker, self._num_steps = hook, task, tracker, num_steps
 
-    def after(self, step: int, model: ParallelModel) -> None:
-        """Call the hook if it is due after this step; its exceptions propagate."""
+    def after(self, step: int, model: ParallelModel) -> Mapping[str, Number]:
+        """Call the hook if it is due after this step, and return its metrics; its exceptions propagate."""
         hook = self._hook
         if hook is None or not step or (step % hook.every_steps and step != self._num_steps):
-            return
+            return {}
         gpus = [model.device] if model.device.type == "cuda" else []
         with (
             self._task.doing("hook", f"the hook after step {step}"),
@@ -59,3 +59,9 @@ class HookRunner:
             metrics = hook(step, model)
         if metrics and self._task.rank == 0:
             self._tracker.log(metrics, step=step)
+        return metrics
+
+    def earlier_records(self, last_step: int) -> Iterator[Mapping[str, Number]]:
+        """Yield the metrics of earlier attempts up to a step, if the hook has a method ``read_records``."""
+        read_records = getattr(self._hook, "read_records", list)
+        yield from (record for record in read_records() if record["step"] <= last_step)

@@ -7,10 +7,10 @@ from typing import Any, Literal
 
 from tokenmill import values
 from tokenmill.errors import ConfigError
+from tokenmill.executors.planning.tracking import TrackerKind
 from tokenmill.models.continued import model_pins
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.custom.interfaces import CustomCallback, CustomLoss
-from tokenmill.training.monitoring.trackers import TrackerKind
 from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
@@ -139,8 +139,8 @@ class TrainerConfig:
     last_heldout_sequences: int = added(0)
     """Sequences of the measurement after the last step; 0: as many as before."""
     compared_heldout: tuple[str, ...] = added(())
-    """Names of inputs with held-out token shards whose loss is reported before the first step and after the
-    last, on the same sequences."""
+    """Names of inputs with held-out token shards that each get a curve, ``heldout_loss/NAME``. Their loss
+    is also reported before the first step and after the last, on the same sequences."""
     checkpoint_every_steps: int = 100
     """Steps between two checkpoints; the last step is always saved. A loss spike rolls back to these."""
     checkpoint_every_seconds: float = added(900.0)
@@ -164,7 +164,7 @@ class TrainerConfig:
     """First and last step to profile, as in ``10:12``: every rank writes traces for Chrome or Perfetto beside
     the checkpoints; empty: none."""
     trackers: tuple[TrackerKind, ...] = ()
-    """Trackers to log to in addition to the metrics file: tensorboard, wandb, trackio, if installed."""
+    """Trackers of this job alone, beside those of the recipe's section ``tracking``."""
     parallel: ParallelConfig = field(default_factory=ParallelConfig)
     """Parallelism options."""
     start: Literal["weights", "state"] = "weights"

@@ -2,13 +2,12 @@
 
 import contextlib
 import functools
-import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill import checkpoint, storage
+from tokenmill import checkpoint
 from tokenmill.checkpoint import Checkpoint, State
 from tokenmill.executors.gangs.logged_steps import keeping_diverged_steps
 from tokenmill.executors.job import Piece, Task, TaskStopped
@@ -40,19 +39,17 @@ from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.custom.callbacks import Callbacks, FinishedStep
 from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
+from tokenmill.training.job_outputs import publish_outputs
 from tokenmill.training.learner import StepResult, build_learner
-from tokenmill.training.monitoring.heldout import HeldoutComparison, announce_heldout, heldout_note
+from tokenmill.training.monitoring.heldout import HeldoutComparison, heldout_note
 from tokenmill.training.monitoring.metrics import (
     TimeLeft,
     add_to_report,
-    format_log_line,
-    model_flops_utilization,
     peak_flops,
-    peak_memory_bytes,
 )
 from tokenmill.training.monitoring.profiler import StepProfiler
 from tokenmill.training.monitoring.records import measure_heldout, step_fields
-from tokenmill.training.monitoring.trackers import open_trackers
+from tokenmill.training.monitoring.step_log import StepLog
 from tokenmill.training.monitoring.watch import Watch
 from tokenmill.training.optimization.update import CURRENT_RULES
 from tokenmill.training.parallel_config import check
@@ -61,8 +58,10 @@ from tokenmill.training.samples.advice import advising_on_data
 from tokenmill.training.samples.starts import TrainingStart, record_start
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import learning_rate
+from tokenmill.training.tracking.tracked_job import track_job
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData, gather_footers, shared_shards
+from tokenmill.values import plain
 
 __all__ = ["Opener", "train"]
 
@@ -103,8 +102,6 @@ def train(
             data = _open_data(config, task, functools.partial(open_pieces, footers=footers))
         with contextlib.closing(data.loader):
             config = resolve_auto(config, task, world, data.identity(config))
-            if tracker is None and config.trackers and task.rank == 0:
-                tracker = open_trackers(config.trackers, task.progress_url, project=task.job.name)
             _TrainingLoop(config, task, world, data, tracker or NoTracker(), hook).run()
 
 
@@ -146,7 +143,8 @@ class _TrainingLoop:
         self._callbacks = Callbacks(config.callbacks, world.everyone)
         # matmuls in reduced precision run on tensor cores, to which the peak of float32 does not apply
         is_reduced = config.dtype == "float32" and config.products != "exact"
-        self._peak = None if is_reduced else peak_flops(world.device, DTYPES[config.dtype], task.hardware)
+        peak = None if is_reduced else peak_flops(world.device, DTYPES[config.dtype], task.hardware)
+        self._log = StepLog(config, task, world, data, peak)
         self._learner = build_learner(config, data.model, world, data.loader, initialise=False)
         policy = SavePolicy(
             keep=config.keep_checkpoints,
@@ -161,8 +159,6 @@ class _TrainingLoop:
             task.progress_url, self._identity, world.everyone, task.log, policy, task
         )
         self._profiler = StepProfiler(config.profile_steps, task.progress_url, rank=task.rank)
-        self._tokens_since = 0
-        self._seconds_since = 0.0
         self._time_left = TimeLeft()
         self._ancestors: Sequence[str] = ()
         self._comparison = HeldoutComparison(config, task, data, self._learner)
@@ -170,30 +166,38 @@ class _TrainingLoop:
 
     def run(self) -> None:
         """Train up to the last step and publish the outputs."""
-        self._log_start()
+        self._log.log_start()
         config = self._config
         step = self._saved_step = self._start()
         layout = self._learner.model.layout
         self._watch = Watch(
             config, self._task, layout, self._checkpointer, first_step=step, num_steps=config.num_steps
         )
-        try:
-            tokens = self._batches.consumed_tokens(config.num_steps)
-            self._task.log.info("%d steps to do, up to %d tokens", config.num_steps - step, tokens)
-            self._learner.start(self._task, has_new_tokens=self._data.has_new_tokens)
-            self._comparison.measure_before(step)
-            self._run_hook(step)
-            with keeping_diverged_steps(self._task, lambda: self._checkpointer.metrics):
-                while step < config.num_steps:
-                    step = self._step(step + 1)
-            self._comparison.report()
-        finally:
-            self._checkpointer.close()
-            self._watch.status.write()
-        if self._task.rank == 0:
-            self._publish_outputs()
-        self._checkpointer.release()
+        with track_job(self._task, plain(config), config.trackers, step=step) as self._tracked:
+            try:
+                self._train_from(step)
+            finally:
+                self._checkpointer.close()
+                self._watch.status.write()
+            if self._task.rank == 0:
+                self._publish_outputs()
+            self._checkpointer.release()
         self._tracker.close()
+
+    def _train_from(self, step: int) -> None:
+        num_steps = self._config.num_steps
+        self._task.log.info(
+            "%d steps to do, up to %d tokens", num_steps - step, self._batches.consumed_tokens(num_steps)
+        )
+        self._tracked.log_records(self._checkpointer.metrics)
+        self._tracked.log_records(self._hook.earlier_records(step))
+        self._learner.start(self._task, has_new_tokens=self._data.has_new_tokens)
+        self._comparison.measure_before(step)
+        self._run_hook(step)
+        with keeping_diverged_steps(self._task, lambda: self._checkpointer.metrics):
+            while step < num_steps:
+                step = self._step(step + 1)
+        self._comparison.report()
 
     def _learn(self, step: int) -> StepResult:
         overlap = self._world.device.type == "cuda"  # on a CPU, messages take the cores that compute
@@ -220,8 +224,7 @@ class _TrainingLoop:
         if result.verdict == "skip" and self._task.rank == 0:
             self._task.log.warning("step %d skipped: %s", step, result.skip_reason)
         num_tokens = 0 if result.is_left_out else self._batches.step(step).batch_size * config.seq_len
-        self._tokens_since += num_tokens
-        self._seconds_since += seconds
+        self._log.count_step(num_tokens, seconds)
         self._watch.end_step(step, loss=result.loss, num_tokens=num_tokens, seconds=seconds)
         self._watch.compare_ranks(step, result.own_seconds)
         heldout: dict[str, Any] = {}
@@ -231,6 +234,7 @@ class _TrainingLoop:
                 self._watch.status.timing("evaluation"),
             ):
                 heldout = measure_heldout(config, step, self._learner, self._data)
+                heldout |= self._comparison.measure_curves()
         is_logged = is_last or bool(heldout) or step == 1 or step % config.log_every_steps == 0
         custom = self._call_back(step, result, is_logged=is_logged) if config.callbacks else {}
         record = self._record(step, result, heldout | custom) if is_logged or custom else {}
@@ -261,30 +265,11 @@ class _TrainingLoop:
             return self._callbacks.after(done)
 
     def _record(self, step: int, result: StepResult, measured: Mapping[str, Any]) -> dict[str, Any]:
-        config = self._config
-        model = self._data.model
-        speed = self._tokens_since / max(self._seconds_since, 1e-9)
-        per_rank = speed / self._world.mesh.world_size
-        full = per_rank * model.flops_per_token(config.seq_len)
-        causal = per_rank * model.flops_per_token(config.seq_len, is_causal=True)
-        record: dict[str, Any] = {
-            "step": step,
-            "consumed_tokens": self._batches.consumed_tokens(step),
-            **step_fields(config, step, result),
-            **measured,
-            "tokens_per_second": speed,
-            "tokens_per_second_per_rank": per_rank,
-            "mfu": model_flops_utilization(full, self._peak),
-            "mfu_causal": model_flops_utilization(causal, self._peak),
-            "peak_memory_bytes": peak_memory_bytes(self._world.device),
-        }
-        self._tokens_since = 0
-        self._seconds_since = 0.0
+        place = {"step": step, "consumed_tokens": self._batches.consumed_tokens(step)}
+        record = self._log.log_step({**place, **step_fields(self._config, step, result), **measured})
         if self._task.rank == 0:
             self._checkpointer.metrics.append(record)
-            self._task.log.info(format_log_line(record, self._config.num_steps))
-            if "heldout_loss" in measured:
-                self._task.log.info("step %d: held-out loss %.4f", step, measured["heldout_loss"])
+            self._tracked.log(record, step=step)
             scalars = {key: value for key, value in record.items() if isinstance(value, (int, float))}
             self._tracker.log(scalars, step=step)
         return record
@@ -326,7 +311,9 @@ class _TrainingLoop:
         try:
             self._learner.model.consumed_tokens = self._batches.consumed_tokens(step)
             with self._watch.status.timing("evaluation"):
-                self._hook.after(step, self._learner.model)
+                if metrics := self._hook.after(step, self._learner.model):
+                    self._tracked.log(metrics, step=step)
+            self._tracked.flush()  # only now, since a tracker takes each step once
         except TaskStopped:
             if step != self._saved_step:
                 self._save(step)
@@ -343,6 +330,7 @@ class _TrainingLoop:
             self._saved_step = self._resume(state)
             skip_samples = next_sample - self._learner.next_sample(state.step)
             self._learner.restore(state.extra["counters"], skip_samples=skip_samples)
+            self._tracked.go_back(state.step)
             self._watch.status.roll_back(state.step, spike_seconds=seconds)
         done = state.step if state else 0
         if self._task.rank == 0:
@@ -451,37 +439,10 @@ class _TrainingLoop:
             log.info(message, before["num_steps"], self._config.num_steps, *rates)
         return self._record_start(step, previous.url)
 
-    def _log_start(self) -> None:
-        mesh = self._world.mesh
-        num_steps = self._config.num_steps
-        axes = f"pp {mesh.pp}, dp {mesh.dp}, cp {mesh.cp}, tp {mesh.tp}"
-        rank = f"rank {self._task.rank} of {mesh.world_size} ({axes}) on {self._world.device}"
-        size = f"{self._data.model.num_parameters / 1e6:.2f} million parameters, {num_steps} steps"
-        self._task.log.info("%s: %s of %s", rank, size, self._config.optimizer.kind)
-        if self._data.model_changes and self._task.rank == 0:
-            self._task.log.warning("%s", self._data.model_changes)
-            self._task.report.note(f"Options of the model of {self._task.job.name}", self._data.model_changes)
-        if self._task.rank == 0:
-            announce_heldout(self._config, self._task, self._data)
-
     def _publish_outputs(self) -> None:
-        """Make the last checkpoint, the permanent ones and the metrics the job's outputs."""
-        self._adopt(self._config.num_steps, "checkpoint")
-        if every := self._config.keep_checkpoints_every_steps:
-            every = math.lcm(every, self._config.checkpoint_every_steps)  # outputs do not depend on the clock
-            for step in checkpoint.list_steps(self._task.progress_url):
-                if step % every == 0 or step == self._config.num_steps:
-                    self._adopt(step, checkpoint.step_folder("checkpoints", step))
-        with self._task.output("metrics/metrics.jsonl") as file:
-            for record in self._checkpointer.metrics:
-                file.write(storage.dump_json(record))
+        publish_outputs(self._config, self._task, self._checkpointer.metrics)
         add_to_report(self._task.report, self._checkpointer.metrics, first_heldout=self._comparison.first)
         if note := heldout_note(self._config, self._task, self._data):
             self._task.report.note("Held-out text", note)
         self._task.counters.add("train_steps", self._config.num_steps)
         self._task.counters.add("train_tokens", self._batches.consumed_tokens(self._config.num_steps))
-
-    def _adopt(self, step: int, port: str) -> None:
-        opened = checkpoint.open_folder(self._checkpointer.folder(step))
-        for name, url in opened.files.items():
-            self._task.adopt(url, f"{port}/{name}", sha256=opened.sha256_of(name))

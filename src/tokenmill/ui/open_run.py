@@ -90,7 +90,7 @@ class OpenRun:
         """Return the values of ``report.json``, as of the last notable progress."""
         now = self.now
         version = (now.summary.state, len(self.events()), [now.stage(job) for job in now.jobs])
-        return self.remember("report", version, lambda: collect(self.url, redactor=self.redactor))
+        return self.remember("report", version, lambda: collect(self.url, self.redactor, with_curves=False))
 
     def events(self) -> list[Event]:
         """Return the events, oldest first; the report names those that cannot be read."""

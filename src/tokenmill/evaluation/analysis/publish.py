@@ -15,13 +15,15 @@ import yaml
 
 from tokenmill import storage
 from tokenmill.data.dataset_folder import copy_checked
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, InputError, NetworkError
 from tokenmill.evaluation.analysis.leaderboard import model_of
 from tokenmill.evaluation.analysis.signal import training_of
-from tokenmill.evaluation.step_results import scores_of
+from tokenmill.evaluation.analysis.tracking import scores_of
 from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.planning.tracking import TrackerKind
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.training.monitoring.trackers import TrackerKind, open_trackers
+from tokenmill.training.tracking.target import check_destination, check_package, find_target
+from tokenmill.training.tracking.tracked_job import send_steps
 
 __all__ = ["PublishConfig", "run"]
 
@@ -39,10 +41,10 @@ class PublishConfig:
     folder: str = ""
     """Path or URL of a folder, ``hf://datasets/OWNER/REPOSITORY`` included; empty: nothing is copied."""
     trackers: tuple[TrackerKind, ...] = ()
-    """Trackers that log each step: tensorboard, wandb, trackio. TensorBoard's files are in the job's
-    ``progress/``."""
+    """Trackers that log each step: tensorboard, wandb, mlflow, trackio. TensorBoard's files are in the
+    job's ``progress/``."""
     project: str = ""
-    """Project name for online trackers; empty: the job's name."""
+    """Project name for online trackers; empty: that of the section ``tracking``."""
 
     def __post_init__(self) -> None:
         if not (self.folder or self.trackers):
@@ -59,16 +61,12 @@ def run(config: PublishConfig, task: Task) -> None:
         ConfigError: TensorBoard cannot write to the job's folder.
         InputError: an input holds no results.
         MissingExtraError: the package of a tracker is not installed.
+        NetworkError: a tracker has not taken the scores.
         StorageError: a file could not be written, or differs from what was written.
     """
     results = [_read(piece) for piece in task.inputs("results")]
     if config.trackers:
-        tracker = open_trackers(config.trackers, task.progress_url, project=config.project or task.job.name)
-        try:
-            for step, scores in sorted(curves(results).items()):
-                tracker.log(scores, step=step)
-        finally:
-            tracker.close()
+        _send_curves(config, task, results)
     copied = []
     if config.folder:
         pieces = [*task.inputs("results"), *task.inputs("tables")]
@@ -79,6 +77,18 @@ def run(config: PublishConfig, task: Task) -> None:
         storage.write_atomic(storage.join(config.folder, "README.md"), card(results, names))
     with task.output("published/files.json") as file:
         file.write(storage.dump_json({"folder": config.folder, "files": copied}))
+
+
+def _send_curves(config: PublishConfig, task: Task, results: Sequence[Mapping[str, Any]]) -> None:
+    """Send the scores over steps. That is this job's purpose, so an outage fails it."""
+    changes = {"project": config.project} if config.project else {}
+    target = find_target(task.job_url, task.job.name, {}, changes=changes)
+    for kind in config.trackers:
+        check_package(kind)
+        check_destination(kind, target.options, task.job_url)
+    records = [{**scores, "step": step} for step, scores in curves(results).items()]
+    for kind, problem in send_steps(target, config.trackers, records, "complete").items():
+        raise NetworkError(f"the tracker {kind} has not taken the scores", where="trackers", got=problem)
 
 
 def _read(piece: Piece) -> Mapping[str, Any]:

@@ -14,6 +14,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError
+from tokenmill.evaluation.analysis.tracking import track_results
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.evaluation.harness import folder
 from tokenmill.evaluation.harness.catalog import harness_version
@@ -161,6 +162,7 @@ def run_scores(config: HarnessScoresConfig, task: Task) -> None:
     with task.output("results/results.json") as file:
         file.write(storage.dump_json(results, indent=1))
     report(results, task)
+    track_results(results, task)
 
 
 def _write_details(task: Task, name: str, header: Record, records: Sequence[Record]) -> None:

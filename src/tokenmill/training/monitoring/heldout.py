@@ -1,4 +1,4 @@
-"""Held-out text: whether there is enough, and the loss of several texts before and after a training."""
+"""Held-out text: whether there is enough, and the loss of several texts over a training."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -7,6 +7,7 @@ from tokenmill import storage
 from tokenmill.executors.job import Job, Task
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.training.learner import Learner
+from tokenmill.training.monitoring.metrics import finite
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData
 
@@ -93,6 +94,15 @@ class HeldoutComparison:
                 # The curve is drawn on the usual sample, not on that of the last step.
                 loss = self._learner.evaluate(self._streams[name], self._config.heldout_sequences)
         self.first = [] if loss is None else [step, loss]
+
+    def measure_curves(self) -> dict[str, float | None]:
+        """Return ``heldout_loss/NAME`` of each text but the main one, always on the same sample."""
+        return {
+            f"heldout_loss/{name}": finite(loss)
+            for name, stream in self._streams.items()
+            if name != self._config.heldout_input
+            and (loss := self._learner.evaluate(stream, self._config.heldout_sequences)) is not None
+        }
 
     def counters(self) -> dict[str, Any]:
         """Return the values for a checkpoint, which ``restore`` reads."""

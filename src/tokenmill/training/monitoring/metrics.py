@@ -124,7 +124,7 @@ def format_log_line(record: Mapping[str, Any], num_steps: int) -> str:
 
 
 def _custom_keys(records: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return the keys of custom losses and of callbacks' metrics, which alone have a slash."""
+    """Return the keys of named held-out sets, custom losses and callbacks, which alone have a slash."""
     return sorted({key for record in records for key in record if "/" in key})
 
 

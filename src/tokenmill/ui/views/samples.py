@@ -35,10 +35,13 @@ def render_samples(catalog: RunCatalog, query: Query, allowed_modules: Sequence[
     words += [f"--first-sample={query.count('sample')}"] if query.text("sample") else []
     words += ["--loss"] if query.count("loss") else []
     words += [f"--allow-module={module}" for module in allowed_modules]
-    found = _run_command(
-        words, [f"--limit={_PAGE_SIZE + 1}", f"--offset={page * _PAGE_SIZE}"], catalog.folders
+    found = _run_command(words, [f"--limit={_PAGE_SIZE}", f"--offset={page * _PAGE_SIZE}"], catalog.folders)
+    [batch] = training.run.redactor.value(found["steps"])
+    scored = (
+        ""
+        if batch["checkpoint_step"] is None
+        else f" by the checkpoint of step {batch['checkpoint_step']:,}, the worst first"
     )
-    samples = training.run.redactor.value(found["steps"][0]["samples"])
     buttons = [
         ""
         if query.count("loss")
@@ -47,14 +50,18 @@ def render_samples(catalog: RunCatalog, query: Query, allowed_modules: Sequence[
     ]
     pages = [
         link("← previous", query.address(page=page - 1)) if page else "",
-        link("next →", query.address(page=page + 1)) if len(samples) > _PAGE_SIZE else "",
+        link("next →", query.address(page=page + 1))
+        if (page + 1) * _PAGE_SIZE < batch["num_samples"]
+        else "",
     ]
     return section(
         f"Samples of step {step:,} of {training.label}",
         tag("div.controls", *buttons),
+        note(f"{batch['num_samples']:,} samples{_loss(batch)}{scored}."),
         *map(note, found["notes"]),
-        *map(_render_sample, samples[:_PAGE_SIZE]),
+        *map(_render_sample, batch["samples"]),
         tag("nav.pages", *pages),
+        note("To train without this batch: ", tag("code", batch["skip_option"])),
         note("In a terminal: ", tag("code", shlex.join(["tokenmill", *words]))),
     )
 
@@ -80,6 +87,8 @@ def _run_command(words: Sequence[str], paging: Sequence[str], folders: Sequence[
 
 
 def _loss(item: Mapping[str, Any]) -> str:
+    if not item.get("is_finite", True):
+        return ", loss not finite"
     return "" if item["loss"] is None else f", loss {item['loss']:.3f}"
 
 

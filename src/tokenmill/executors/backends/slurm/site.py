@@ -2,9 +2,12 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.container import Container, other_form
+from tokenmill.executors.planning.tracking import TrackingConfig
+from tokenmill.values import build
 
 __all__ = ["Mail", "Site"]
 
@@ -79,8 +82,11 @@ class Site:
     """Price of a core-hour, in any currency."""
     gpu_hour_cost: float = 0.0
     """Price of a GPU-hour, in the same currency."""
+    tracking: Mapping[str, Any] = field(default_factory=dict)
+    """Defaults for the section ``tracking`` of every recipe."""
 
     def __post_init__(self) -> None:
+        build(TrackingConfig, self.tracking, "tracking")
         # the flags of pyxis alone do work for some recipes, so the executor only warns of them
         fault = other_form(self.python, self.flags, self.srun_args)
         if fault and (fault.where == "python" or self.container):

@@ -16,7 +16,17 @@ from tokenmill.executors.backends.slurm.site import Site
 
 __all__ = ["with_user_secrets", "with_user_settings"]
 
-_TOKENS = ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN")
+_TOKENS = (
+    "HF_TOKEN",
+    "HUGGING_FACE_HUB_TOKEN",
+    "WANDB_API_KEY",
+    "MLFLOW_TRACKING_TOKEN",
+    "MLFLOW_TRACKING_PASSWORD",
+    "TRACKIO_WRITE_TOKEN",
+    "MLFLOW_TRACKING_URI",
+    "TRACKIO_SERVER_URL",
+)
+"""Secrets, and addresses that may hold one."""
 _PROXIES = ("http_proxy", "https_proxy", "all_proxy", "no_proxy")
 _NAMES = (
     *("XDG_CACHE_HOME", "NUMBA_CACHE_DIR", "TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR", "CUDA_CACHE_PATH"),
@@ -25,6 +35,8 @@ _NAMES = (
     *("HF_HUB_DISABLE_IMPLICIT_TOKEN", "HF_HUB_DOWNLOAD_TIMEOUT", "HF_HUB_ETAG_TIMEOUT"),
     *("SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"),
     *("FSSPEC_WEB_DEADLINE_SECONDS", "FSSPEC_COMMONCRAWL_MIRROR"),
+    *("WANDB_MODE", "WANDB_BASE_URL", "WANDB_ENTITY", "MLFLOW_TRACKING_USERNAME"),
+    *("TRACKIO_DIR", "TRACKIO_SPACE_ID"),
     *_PROXIES,
     *map(str.upper, _PROXIES),
     *_TOKENS,

@@ -1,4 +1,7 @@
-"""Optional external trackers: TensorBoard, Weights & Biases, trackio."""
+"""Trackers that begin a new run at each call, and log in the caller's thread.
+
+Deprecated: use ``tokenmill.training.tracking.tracked_job.track_job``.
+"""
 
 import importlib
 import textwrap

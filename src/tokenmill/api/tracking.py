@@ -1,0 +1,39 @@
+"""The trackers of a run, from its recipe and its site, and their checks before the queue."""
+
+import sys
+from dataclasses import replace
+
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.job import Recipe
+from tokenmill.executors.planning.tracking import TrackingConfig
+from tokenmill.training.tracking.target import check_destination, check_package, own_trackers
+from tokenmill.values import build
+
+__all__: list[str] = []
+
+_TRACKED_ENTRIES = ("tokenmill.training.", "tokenmill.alignment.", "tokenmill.evaluation.")
+
+
+def with_tracking(recipe: Recipe, site: Site, run_dir: str) -> Recipe:
+    """Return the recipe with those values of the site's ``tracking`` that it does not set itself.
+
+    Raises:
+        MissingExtraError: a tracker's package is missing.
+        ConfigError: a tracker has no place for the run.
+    """
+    values = {**site.tracking, **(recipe.tracking or {})}
+    options = build(TrackingConfig, values, "tracking")
+    kinds = [kind for job in recipe.jobs for kind in own_trackers(job)]
+    if recipe.tracking or any(job.entry.startswith(_TRACKED_ENTRIES) for job in recipe.jobs):
+        kinds += options.trackers
+    for kind in dict.fromkeys(kinds):
+        if kind != "mlflow" or "MLFLOW_TRACKING_URI" not in (*site.variables, *site.secrets, *recipe.secrets):
+            check_destination(kind, options, run_dir)
+        if site.container or site.python not in ("", sys.executable):
+            print(
+                f"note: the tracker {kind} needs its package in the Python of the site's workers",
+                file=sys.stderr,
+            )
+        else:
+            check_package(kind)
+    return replace(recipe, tracking=values)

@@ -1,0 +1,123 @@
+"""``tokenmill sync``."""
+
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any
+
+import typer
+
+from tokenmill import config, storage
+from tokenmill.api.evaluation_results import port_files, read_result
+from tokenmill.api.options import stdout_to_stderr
+from tokenmill.api.placement import redactor_of
+from tokenmill.api.runs import Run
+from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.errors import ConfigError
+from tokenmill.evaluation.analysis.tracking import record_of_results
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.run_state import JobStatus
+from tokenmill.operations.tables import print_table
+from tokenmill.training.samples.starts import read_starts
+from tokenmill.training.tracking.clients import Ending
+from tokenmill.training.tracking.target import check_destination, check_package, find_target, own_trackers
+from tokenmill.training.tracking.tracked_job import send_steps
+
+__all__: list[str] = []
+
+_Records = list[dict[str, Any]]
+_ENDINGS: dict[str, Ending] = {"complete": "complete", "failed": "failed"}
+_COLUMNS = ("run", "tracker", "last_step", "outcome")
+
+
+@command
+def sync(
+    run_dir: RunArgument,
+    overrides: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set", metavar="tracking.KEY=VALUE", help="Another value for this command. Repeatable."
+        ),
+    ] = None,
+    *,
+    output: Output,
+) -> None:
+    """Send W&B, TensorBoard, MLflow or trackio the steps and scores of a run that they lack."""
+    run = Run(run_dir)
+    changes = dict(map(_parse_change, overrides or ()))
+    statuses = run.jobs.values()
+    has_own = any(own_trackers(JobFolder(status.folder).job) for status in statuses)
+    if not (
+        has_own or find_target(storage.join(run.path, "jobs/any"), "", {}, changes=changes).options.trackers
+    ):
+        raise ConfigError(
+            "the run has no tracker", where=run_dir, fix="add --set 'tracking.trackers=[wandb]'"
+        )
+    with stdout_to_stderr():  # some clients print
+        rows = [row for status in statuses for row in _sync_job(run, status, changes)]
+
+    def text() -> None:
+        if rows:
+            cells = [[str(row[name]) for name in _COLUMNS] for row in rows]
+            print_table([name.replace("_", " ") for name in _COLUMNS], cells)
+        else:
+            print("nothing to send: no training has a checkpoint yet, and no evaluation has results")
+
+    output.show(rows, text)
+    if not all(row["ok"] for row in rows):
+        raise typer.Exit(1)
+
+
+def _parse_change(text: str) -> tuple[str, Any]:
+    path, value = config.parse_override(text)
+    if len(path) != 2 or path[0] != "tracking":
+        raise ConfigError("not a key of the trackers", where=f"--set {text}", expected="tracking.KEY=VALUE")
+    return path[1], value
+
+
+def _sync_job(run: Run, status: JobStatus, changes: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    folder = JobFolder(status.folder)
+    redactor = redactor_of(run.path)
+    recorded = find_target(folder.url, status.name, {}).options
+    named = [*recorded.trackers, *own_trackers(folder.job)]
+    for part, options, records in _read_parts(run, folder):
+        target = find_target(folder.url, status.name, redactor.value(options), part=part, changes=changes)
+        for kind in dict.fromkeys(target.options.trackers if "trackers" in changes else named):
+            row = {"run": target.name, "tracker": kind, "last_step": max(each["step"] for each in records)}
+            if (
+                status.state == "running"
+                and kind in named
+                and (kind == "tensorboard" or not recorded.offline)
+            ):
+                yield row | {"ok": True, "outcome": "left to the running job"}
+                continue
+            check_package(kind)
+            check_destination(kind, target.options, folder.url)
+            problems = send_steps(target, [kind], records, _ENDINGS.get(status.state, "stopped"))
+            yield row | {"ok": not problems, "outcome": redactor.text(problems.get(kind, "up to date"))}
+
+
+def _read_parts(run: Run, folder: JobFolder) -> Iterator[tuple[str, Mapping[str, Any], _Records]]:
+    """Yield the name, the config and the records of each run that a job has in a tracker."""
+    job = folder.job
+    steps = [each for each in run.metrics(job.name) if "step" in each]
+    urls = port_files(folder, "results") if job.entry.startswith("tokenmill.evaluation.") else {}
+    results = {digest: read_result(url) for digest, url in urls.items()}
+    manifest = folder.manifest()
+    if steps:
+        scores = [
+            each for each in map(record_of_results, results.values()) if each["step"] <= steps[-1]["step"]
+        ]
+        # A job may have chosen sizes that its recipe does not have.
+        starts = read_starts(folder.url)
+        yield (
+            "",
+            {**job.config.get("trainer", job.config), **(starts[-1].config if starts else {})},
+            steps + scores,
+        )
+    elif results and (manifest is None or "evaluated_steps" in manifest["counters"]):
+        yield "", job.config, list(map(record_of_results, results.values()))
+    else:
+        for file in manifest["outputs"] if manifest else ():
+            if one := results.get(file["sha256"]):
+                part = file["name"].removeprefix("results/").removesuffix(".json")
+                options = {**one["config"], "model": one["model"]}
+                yield "" if part == "results" else part, options, [record_of_results(one)]

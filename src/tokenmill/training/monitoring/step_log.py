@@ -1,0 +1,70 @@
+"""The log of a pretraining: its first lines, and the record of each logged step."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from tokenmill.executors.job import Task
+from tokenmill.parallel.collectives import World
+from tokenmill.training.monitoring.heldout import announce_heldout
+from tokenmill.training.monitoring.metrics import format_log_line, model_flops_utilization, peak_memory_bytes
+from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.training.training_data import TrainingData
+
+__all__: list[str] = []
+
+
+class StepLog:
+    """Measures the speed between logged steps, and writes their lines; ``peak`` is a rank's FLOP/s."""
+
+    def __init__(
+        self, config: TrainerConfig, task: Task, world: World, data: TrainingData, peak: float | None
+    ) -> None:
+        self._config = config
+        self._task = task
+        self._world = world
+        self._data = data
+        self._peak = peak
+        self._tokens_since = 0
+        self._seconds_since = 0.0
+
+    def count_step(self, num_tokens: int, seconds: float) -> None:
+        """Note any step, for the speed."""
+        self._tokens_since += num_tokens
+        self._seconds_since += seconds
+
+    def log_step(self, fields: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a step's record: these fields with speed and memory. Rank 0 logs it."""
+        seq_len = self._config.seq_len
+        speed = self._tokens_since / max(self._seconds_since, 1e-9)
+        per_rank = speed / self._world.mesh.world_size
+        full = per_rank * self._data.model.flops_per_token(seq_len)
+        causal = per_rank * self._data.model.flops_per_token(seq_len, is_causal=True)
+        record = {
+            **fields,
+            "tokens_per_second": speed,
+            "tokens_per_second_per_rank": per_rank,
+            "mfu": model_flops_utilization(full, self._peak),
+            "mfu_causal": model_flops_utilization(causal, self._peak),
+            "peak_memory_bytes": peak_memory_bytes(self._world.device),
+        }
+        self._tokens_since = 0
+        self._seconds_since = 0.0
+        if self._task.rank == 0:
+            self._task.log.info(format_log_line(record, self._config.num_steps))
+            if record["heldout_loss"] is not None:
+                self._task.log.info("step %d: held-out loss %.4f", record["step"], record["heldout_loss"])
+        return record
+
+    def log_start(self) -> None:
+        """Log the rank, the model, and what the user should know of its options."""
+        mesh = self._world.mesh
+        num_steps = self._config.num_steps
+        axes = f"pp {mesh.pp}, dp {mesh.dp}, cp {mesh.cp}, tp {mesh.tp}"
+        rank = f"rank {self._task.rank} of {mesh.world_size} ({axes}) on {self._world.device}"
+        size = f"{self._data.model.num_parameters / 1e6:.2f} million parameters, {num_steps} steps"
+        self._task.log.info("%s: %s of %s", rank, size, self._config.optimizer.kind)
+        if self._data.model_changes and self._task.rank == 0:
+            self._task.log.warning("%s", self._data.model_changes)
+            self._task.report.note(f"Options of the model of {self._task.job.name}", self._data.model_changes)
+        if self._task.rank == 0:
+            announce_heldout(self._config, self._task, self._data)

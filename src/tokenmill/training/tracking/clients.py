@@ -1,0 +1,223 @@
+"""A client for each tracker. Its constructor opens the job's run, or continues it; any call may raise."""
+
+import importlib
+import json
+import re
+import shutil
+import tempfile
+import textwrap
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal, Protocol
+
+from tokenmill import storage
+from tokenmill.telemetry import Number
+from tokenmill.training.tracking.target import TrackerTarget
+
+__all__: list[str] = []
+
+Ending = Literal["complete", "stopped", "failed"]
+NO_STEP = -1
+"""Below step 0, at which an external model is evaluated."""
+_WANDB_FINISH_SECONDS = 20
+_MAX_MLFLOW_PARAMETER = 6000
+_MAX_MLFLOW_METRICS = 1000
+"""In one request, which the server stores in one transaction."""
+
+
+@dataclass(frozen=True)
+class TrackedStep:
+    """All that is logged at one step."""
+
+    step: int
+    metrics: dict[str, Number] = field(default_factory=dict)
+    samples: list[Mapping[str, Any]] = field(default_factory=list)
+    time: float = field(default_factory=time.time)
+
+
+class TrackerClient(Protocol):
+    """An open run of a tracker."""
+
+    last_step: int
+    """The last step that the tracker had when the run was opened."""
+    can_rewind: bool
+    """Whether opening the run removes the steps after the one that is to be kept."""
+
+    def send(self, steps: Sequence[TrackedStep]) -> None:
+        """Append steps."""
+
+    def finish(self, ending: Ending) -> None:
+        """Flush and close the run."""
+
+
+class _TensorBoard:
+    """Event files. A purge marker hides the steps that an earlier attempt has written beyond its checkpoint."""
+
+    can_rewind = True
+
+    def __init__(self, target: TrackerTarget, kept_step: int) -> None:
+        folder = storage.join(target.folder, "tensorboard")
+        self._mark = storage.join(folder, "last_step")
+        written = storage.read_bytes(self._mark) if storage.exists(self._mark) else b""
+        self.last_step = min(int(written or NO_STEP), kept_step)
+        storage.write_atomic(self._mark, b"%d" % self.last_step)
+        module = importlib.import_module("torch.utils.tensorboard")
+        self._writer = module.SummaryWriter(str(storage.local_path(folder)), purge_step=self.last_step + 1)
+        if self.last_step == NO_STEP:
+            names = {"name": target.name, "project": target.project, "tags": target.options.tags}
+            self._add_text("config", json.dumps({**names, "config": target.config}, indent=2), 0)
+
+    def _add_text(self, name: str, text: str, step: int) -> None:
+        self._writer.add_text(name, textwrap.indent(text, "    "), step)  # as code, and not as Markdown
+
+    def send(self, steps: Sequence[TrackedStep]) -> None:
+        for each in steps:
+            for name, value in each.metrics.items():
+                self._writer.add_scalar(name, value, each.step, each.time)
+            if each.samples:
+                texts = ("\n".join(f"{key}: {value}" for key, value in row.items()) for row in each.samples)
+                self._add_text("samples", "\n\n".join(texts), each.step)
+        self._writer.flush()
+        storage.write_atomic(self._mark, b"%d" % steps[-1].step, durable=False)
+
+    def finish(self, ending: Ending) -> None:
+        self._writer.close()
+
+
+def _with_table(module: Any, step: TrackedStep) -> dict[str, Any]:
+    """Return the values of a step for W&B or trackio, which share an API."""
+    if not step.samples:
+        return dict(step.metrics)
+    table = module.Table(columns=list(step.samples[0]), data=[list(row.values()) for row in step.samples])
+    return {**step.metrics, "samples": table}
+
+
+class _Wandb:
+    """A run of W&B. In its offline mode no run can be continued, so a whole new one replaces the last."""
+
+    def __init__(self, target: TrackerTarget, kept_step: int) -> None:
+        self._module = importlib.import_module("wandb")
+        is_local = storage.is_local(target.folder)
+        folder = storage.local_path(target.folder if is_local else tempfile.gettempdir())
+        storage.make_folders(str(folder))
+        earlier = list(folder.glob(f"wandb/offline-run-*-{target.id}*"))
+        # The client would copy the task's output, and at the exit wait for its server without an end.
+        settings: dict[str, Any] = {"console": "off", "silent": True}
+        if "finish_timeout" in getattr(self._module.Settings, "model_fields", ()):
+            settings |= {"finish_timeout": _WANDB_FINISH_SECONDS, "finish_timeout_raises": True}
+        for path in earlier:
+            shutil.rmtree(path)
+        self._run = self._module.init(
+            id=target.id,
+            resume="allow",
+            reinit="create_new",
+            entity=target.options.entity or None,
+            project=target.project,
+            group=target.group,
+            name=target.name,
+            tags=target.options.tags,
+            config=dict(target.config),
+            allow_val_change=True,
+            dir=str(folder),
+            settings=settings,
+        )
+        self.can_rewind = bool(self._run.offline)
+        self.last_step = NO_STEP if self.can_rewind else self._run.step - 1
+
+    def send(self, steps: Sequence[TrackedStep]) -> None:
+        for each in steps:
+            self._run.log(_with_table(self._module, each), step=each.step, commit=True)
+
+    def finish(self, ending: Ending) -> None:
+        if ending == "stopped":
+            self._run.mark_preempting()
+        self._run.finish(exit_code=0 if ending == "complete" else 1)
+
+
+class _Trackio:
+    """A run of trackio, which has no tags and finds a run by its name."""
+
+    can_rewind = False
+
+    def __init__(self, target: TrackerTarget, kept_step: int) -> None:
+        self._module = importlib.import_module("trackio")
+        self._run = self._module.init(
+            project=target.project,
+            name=f"{target.name}-{target.id[:6]}".replace("/", "-"),
+            group=target.group,
+            config={**target.config, "tags": list(target.options.tags)},
+            resume="allow",
+            embed=False,
+        )
+        self.last_step = int(self._run._next_step) - 1  # it has no public name
+
+    def send(self, steps: Sequence[TrackedStep]) -> None:
+        for each in steps:
+            self._run.log(_with_table(self._module, each), step=each.step)
+
+    def finish(self, ending: Ending) -> None:
+        self._run.finish()
+
+
+class _Mlflow:
+    """A run of MLflow. The server chooses ids, so a tag finds the run, and the metric ``step`` its end."""
+
+    can_rewind = False
+
+    def __init__(self, target: TrackerTarget, kept_step: int) -> None:
+        self._entities = importlib.import_module("mlflow.entities")
+        client = importlib.import_module("mlflow").MlflowClient(target.options.mlflow_uri or None)
+        self._client = client
+        experiment = client.get_experiment_by_name(target.project)
+        experiment_id = experiment.experiment_id if experiment else client.create_experiment(target.project)
+        found = client.search_runs([experiment_id], f"tags.tokenmill_id = '{target.id}'")
+        tags = dict.fromkeys(map(_mlflow_name, target.options.tags), "true") | {"tokenmill_id": target.id}
+        run = found[0] if found else client.create_run(experiment_id, tags=tags, run_name=target.name)
+        self._id = run.info.run_id
+        # A parameter cannot change, though an option such as the layout may between attempts.
+        new = [
+            self._entities.Param(*pair) for pair in _flatten(target.config) if pair[0] not in run.data.params
+        ]
+        client.log_batch(self._id, params=new, synchronous=True)
+        client.update_run(self._id, status="RUNNING")
+        self.last_step = int(run.data.metrics.get("step", NO_STEP))
+
+    def send(self, steps: Sequence[TrackedStep]) -> None:
+        batch: list[Any] = []
+        for each in steps:
+            if each.samples:
+                self._client.log_dict(self._id, {"samples": each.samples}, f"samples/{each.step:06d}.json")
+            if len(batch) + len(each.metrics) >= _MAX_MLFLOW_METRICS:
+                self._client.log_batch(self._id, batch, synchronous=True)
+                batch = []
+            batch += [
+                self._entities.Metric(_mlflow_name(name), float(value), int(1000 * each.time), each.step)
+                for name, value in {**each.metrics, "step": each.step}.items()
+            ]
+        self._client.log_batch(self._id, batch, synchronous=True)
+
+    def finish(self, ending: Ending) -> None:
+        status = {"complete": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}[ending]
+        self._client.update_run(self._id, status=status)
+
+
+def _mlflow_name(name: str) -> str:
+    return re.sub(r"[^\w./ -]", "_", name)
+
+
+def _flatten(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    for key, value in values.items():
+        if isinstance(value, Mapping):
+            yield from _flatten(value, f"{prefix}{key}.")
+        else:
+            yield _mlflow_name(f"{prefix}{key}"), str(value)[:_MAX_MLFLOW_PARAMETER]
+
+
+CLIENTS: dict[str, Callable[[TrackerTarget, int], TrackerClient]] = {
+    "tensorboard": _TensorBoard,
+    "wandb": _Wandb,
+    "mlflow": _Mlflow,
+    "trackio": _Trackio,
+}
+"""A tracker -> the function that opens a run, given the last step that is still valid."""

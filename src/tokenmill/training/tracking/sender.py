@@ -1,0 +1,157 @@
+"""The thread that sends a job's history to one tracker. The job itself never waits for a client."""
+
+import bisect
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Sequence
+
+from tokenmill.training.tracking.clients import Ending, TrackedStep, TrackerClient
+
+__all__: list[str] = []
+
+_BATCH_STEPS = 50
+_FIRST_PAUSE_SECONDS = 2.0
+_MAX_PAUSE_SECONDS = 300.0
+_SILENT_SECONDS = 120.0
+"""Time in one call after which a tracker is reported as not answering."""
+_IDLE_FACTOR = 19
+"""A long backlog is sent in a twentieth of the time, since this thread holds the training's interpreter lock."""
+
+
+class Sender:
+    """Sends steps in order, each once. After an error it opens the run again, and continues at its end.
+
+    Args:
+        open_client: opens the run, given the last step that is still valid.
+        kept_step: that step at the start.
+        on_outage: gets the cause, once for each outage; in any thread.
+
+    Attributes:
+        problem: the cause of the present outage; empty if there is none.
+    """
+
+    def __init__(
+        self, open_client: Callable[[int], TrackerClient], kept_step: int, on_outage: Callable[[str], None]
+    ) -> None:
+        self._open_client = open_client
+        self._on_outage = on_outage
+        self._changed = threading.Condition()
+        self._history: list[TrackedStep] = []
+        self._kept_step = kept_step
+        self._has_gone_back = False
+        self._ending: Ending | None = None
+        self._busy_since: float | None = time.monotonic()
+        self.problem = ""
+        # It is a daemon, since a client that hangs must not keep the process.
+        self._thread = threading.Thread(target=self._send_until_end, name="tracker", daemon=True)
+        self._thread.start()
+
+    def add(self, steps: Sequence[TrackedStep]) -> None:
+        """Append steps to the history."""
+        with self._changed:
+            self._history += steps
+            self._changed.notify()
+        if self._is_silent_for(_SILENT_SECONDS):
+            self._report("it does not answer")
+
+    def go_back(self, step: int) -> None:
+        """Forget the steps after one."""
+        with self._changed:
+            del self._history[self._index_after(step) :]
+            self._kept_step = min(self._kept_step, step)
+            self._has_gone_back = True
+
+    def end(self, ending: Ending) -> None:
+        """Begin to send the rest and to close the run."""
+        with self._changed:
+            self._ending = ending
+            self._changed.notify()
+
+    def wait(self, deadline: float) -> None:
+        """Wait for the end until a monotonic time, or until the tracker has long been silent."""
+        while self._thread.is_alive():
+            if time.monotonic() >= deadline or self._is_silent_for(_SILENT_SECONDS):
+                self._report("it has not taken all steps in time")
+                return
+            self._thread.join(0.1)
+
+    def _is_silent_for(self, seconds: float) -> bool:
+        since = self._busy_since
+        return since is not None and time.monotonic() - since > seconds
+
+    def _index_after(self, step: int) -> int:
+        return bisect.bisect_right(self._history, step, key=lambda each: each.step)
+
+    def _report(self, problem: str) -> None:
+        is_new = not self.problem
+        self.problem = problem
+        if is_new:
+            self._on_outage(problem)
+
+    def _pause(self, seconds: float) -> None:
+        self._busy_since = None
+        with self._changed:
+            self._changed.wait_for(lambda: self._ending, seconds)
+
+    def _send_until_end(self) -> None:
+        pause_seconds = _FIRST_PAUSE_SECONDS
+        while True:
+            is_last_try = self._ending is not None
+            try:
+                if self._open_and_send():
+                    return
+            except Exception as error:  # each client has errors of its own, and none may end the job
+                pause_seconds = (
+                    min(2 * pause_seconds, _MAX_PAUSE_SECONDS) if self.problem else _FIRST_PAUSE_SECONDS
+                )
+                self._report(" ".join(f"{type(error).__name__}: {error}".split()))
+                if is_last_try:
+                    return
+                self._pause(pause_seconds)
+
+    def _open_and_send(self) -> bool:
+        """Return True at the end of the job, and False if the run must be opened again to rewind it."""
+        with self._changed:
+            kept_step = self._kept_step
+            self._has_gone_back = False
+        self._busy_since = time.monotonic()
+        client = self._open_client(kept_step)
+        try:
+            self._send_steps(client)
+        except Exception:
+            with contextlib.suppress(Exception):  # the first error is the one to report
+                client.finish("stopped")
+            raise
+        with self._changed:
+            ending = None if self._has_gone_back and client.can_rewind else self._ending
+        client.finish(ending or "stopped")
+        self.problem = ""
+        return ending is not None
+
+    def _send_steps(self, client: TrackerClient) -> None:
+        sent_step = client.last_step
+        while steps := self._wait_for_steps(sent_step, can_rewind=client.can_rewind):
+            began = time.thread_time()
+            client.send(steps)
+            sent_step = steps[-1].step
+            self.problem = ""
+            if len(steps) == _BATCH_STEPS:
+                self._pause(_IDLE_FACTOR * (time.thread_time() - began))
+
+    def _wait_for_steps(self, sent_step: int, *, can_rewind: bool) -> list[TrackedStep]:
+        """Return the next steps; none at the end, or if the tracker has to rewind first."""
+        with self._changed:
+            if not self._has_gone_back:
+                self._kept_step = max(self._kept_step, sent_step)
+            self._busy_since = None
+            self._changed.wait_for(
+                lambda: (
+                    self._ending
+                    or (self._has_gone_back and can_rewind)
+                    or self._index_after(sent_step) < len(self._history)
+                )
+            )
+            self._busy_since = time.monotonic()
+            start = self._index_after(sent_step)
+            return [] if self._has_gone_back and can_rewind else self._history[start : start + _BATCH_STEPS]
