@@ -268,11 +268,13 @@ def test_the_student_approaches_the_teacher(small, tmp_path):
 
 
 def test_trackers_get_metrics_and_samples(small, tmp_path, monkeypatch):
-    wandb, board = mock.Mock(), mock.Mock()
+    wandb, board = mock.MagicMock(), mock.Mock()
     monkeypatch.setitem(sys.modules, "wandb", wandb)
     monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", board)
     trained("ppo", small, tmp_path, trackers=["wandb", "tensorboard"])
-    assert {"reward", "kl", "entropy", "length", "clipped"} <= wandb.log.call_args_list[0].args[0].keys()
+    assert {"reward", "kl", "entropy", "length", "clipped"} <= wandb.init().log.call_args_list[0].args[
+        0
+    ].keys()
     assert wandb.Table.call_args.kwargs["columns"] == ["prompt", "answer", "reward"]
     assert board.SummaryWriter().add_text.call_args.args[1].startswith("    prompt: say")
 

@@ -37,7 +37,7 @@ GUARD = "guard={spike_factor: 3, spike_window_steps: 2, max_roll_backs: 2}"
 def call(*words, code=0):
     result = CliRunner().invoke(cli.app, list(map(str, words)))
     assert result.exit_code == code, result.output
-    return result.output if code else result.stdout
+    return result.output if code or words[0] == "run" else result.stdout
 
 
 class Training:
@@ -99,6 +99,7 @@ class Training:
         inputs = {
             "documents": str(self.folder / "documents"),
             "tokenizer": str(self.folder / "tokenizer.json"),
+            "weights": [],
         }
         recipe = write_yaml(
             self.folder / "recipe.yaml", {"name": "test", "inputs": inputs, "jobs": self.jobs}
@@ -252,7 +253,7 @@ def test_on_the_fly(training):
 def test_fitted_weights(training):
     (weights := training.folder / "weights.json").write_text('{"weights": {"0": 1, "1": 2, "2": 0}}')
     training.jobs["train"]["inputs"] = {"tokens": "tokens.train", "weights": "weights"}
-    training.run(options=["--set", f"inputs+={{weights: {weights}}}"])
+    training.run(options=["--set", f"inputs.weights={weights}"])
     assert {each["input"] for each in training.check()["steps"][7]["samples"]} == {"tokens/0", "tokens/1"}
 
 
@@ -280,6 +281,7 @@ def test_a_repair_of_an_earlier_release_s_shards_writes_them_as_they_were(traini
     assert "without provenance" in training.check(has_names=False)["notes"][0]
 
 
+@pytest.mark.slow
 def test_a_run_on_s3(training, s3_base):
     training.run_dir = s3_base
     training.run("num_steps=3")

@@ -111,13 +111,13 @@ def start_run(
     executor = make_executor(placement, run_dir, only_look=manner.dry_run)
     check_kind(manner.controller, executor)
     loaded, estimates = fit_recipe(run.recipe, run.file, run_dir, manner.hardware, run.overrides)
-    loaded = with_tracking(loaded, site_of(executor), run_dir)
     if run.file:  # evaluate has no file, and names the weights itself
         print_commits(loaded, run_dir, output)
     if manner.dry_run:
         check_targets(run_dir, telling, executor, worker.redactor(secrets.known_values(loaded.secrets)))
         show_plan(output, loaded, run_dir, executor, manner.hardware)
         return
+    loaded = with_tracking(loaded, site_of(executor), run_dir)
     check_estimates(estimates)
     for name, estimate in estimates.items():
         if line := estimate.problem or estimate.summary:

@@ -16,6 +16,7 @@ from tokenmill.api.estimates import (
 )
 from tokenmill.api.options import Output
 from tokenmill.api.placement import site_of
+from tokenmill.api.tracking import with_tracking
 from tokenmill.api.used_weights import print_commits
 from tokenmill.executors.backends.capabilities import DescribesQueue
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
@@ -64,6 +65,7 @@ def show_plan(
     Raises:
         ConfigError: a job cannot run with its parallel layout.
     """
+    with_tracking(recipe, site_of(executor), run_dir)  # for its checks
     previews = preview_recipe(recipe, run_dir, executor)
     skipped = {preview.name for preview in previews if preview.state == "complete"}
     predicted = estimate_jobs(recipe, hardware, skipped, run_dir)

@@ -220,7 +220,7 @@ def _evaluate_local(
 
 
 class _Progress:
-    """Reports answers as they come. The ETA is by the size of questions, since the longest are asked first."""
+    """Reports answers as they come. The ETA is by the size of questions, since the longest come first."""
 
     def __init__(
         self, task: Task, backend: ModelBackend, questions: Sequence[Question], num_known: int

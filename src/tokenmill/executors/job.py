@@ -522,7 +522,7 @@ class Task:
         )
 
     def tell(self, text: str, *, left_seconds: float | None = None, share: float | None = None) -> None:
-        """Report a line of progress, the time left and the share that is done; of a gang rank 0's is shown."""
+        """Report a line of progress, the time left and the share that is done; only rank 0's is shown."""
         self.signs += 1
         if self.rank == 0:
             value = {"shard": self.shard.index, "text": self.redact(text), "left_seconds": left_seconds}

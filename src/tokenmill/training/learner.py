@@ -106,6 +106,7 @@ class Learner:
         objective: custom losses; None: the cross-entropy alone.
         skipped: the steps to leave out.
         refused: each step that the guard has not taken, with its samples; the caller may clear the list.
+        last_loss: that of the last step, even if the guard has raised.
     """
 
     def __init__(
@@ -138,6 +139,7 @@ class Learner:
         self.objective: Objective | None = None
         self.skipped = SkippedData()
         self.refused: list[tuple[int, range]] = []
+        self.last_loss = math.nan
         self._skipped_samples = 0
 
     def start(self, task: Task, *, has_new_tokens: bool) -> None:
@@ -184,6 +186,7 @@ class Learner:
         consumed_tokens = self._batch_schedule.step(step).consumed_tokens
         rate = learning_rate(self._schedule, consumed_tokens)
         decay = self._config.weight_decay_after(consumed_tokens, self._schedule.total_tokens)
+        self.last_loss = agreed.loss
         self.refused.append((step, samples))  # in advance, since the guard may raise
         verdict, norm = self._guarded.step(
             step, loss=agreed.loss, learning_rate=rate, weight_decay=decay, bad_ranks=agreed.bad_ranks

@@ -9,6 +9,7 @@ from typing import Any
 
 from tokenmill import checkpoint
 from tokenmill.checkpoint import Checkpoint, State
+from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.logged_steps import keeping_diverged_steps
 from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.jit import triton_kernels
@@ -215,7 +216,11 @@ class _TrainingLoop:
         config = self._config
         is_last = step == self._config.num_steps
         started = time.monotonic()
-        result = self._learn(step)
+        try:
+            result = self._learn(step)
+        except DivergenceError:  # the step that ends a training is the one that its user will search for
+            self._watch.status.add_point(step, {**self._locate(step), "loss": self._learner.last_loss})
+            raise
         seconds = time.monotonic() - started
         self._checkpointer.check()
         if result.verdict == "roll_back" and (done := self._roll_back(step, result, seconds)):
@@ -277,13 +282,18 @@ class _TrainingLoop:
     def _add_point(self, step: int, result: StepResult, record: Mapping[str, Any]) -> None:
         """Add a step to the curves, also one that is not logged: a spike may last for a single step."""
         point = {
-            "consumed_tokens": self._batches.consumed_tokens(step),
-            "first_sample": self._learner.next_sample(step) - self._batches.step(step).batch_size,
+            **self._locate(step),
             "loss": None if result.is_left_out else result.loss,
             "gradient_norm": None if result.is_left_out else result.gradient_norm,
             "learning_rate": result.learning_rate,
         }
         self._watch.status.add_point(step, {**record, **point})
+
+    def _locate(self, step: int) -> dict[str, int]:
+        return {
+            "consumed_tokens": self._batches.consumed_tokens(step),
+            "first_sample": self._learner.next_sample(step) - self._batches.step(step).batch_size,
+        }
 
     def _save(self, step: int) -> None:
         self._saved_step = step

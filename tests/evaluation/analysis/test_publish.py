@@ -57,11 +57,13 @@ def test_the_folder_says_what_it_holds(tmp_path: Path) -> None:
 def test_trackers_receive_every_step_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     reported: list[Any] = []
 
-    def init(*, project: str) -> None:
+    def init(*, project: str, **_: Any) -> Any:
         reported.append(project)
+        return tracker
 
     tracker = SimpleNamespace(
         init=init,
+        _next_step=0,
         log=lambda metrics, step: reported.append((step, metrics)),
         finish=lambda: reported.append("end"),
     )

@@ -10,9 +10,9 @@ import pytest
 from training_programs import changed
 from training_runs import Inputs, metrics, one
 
+from tokenmill.compat.trackers import open_trackers
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.training.monitoring.profiler import StepProfiler
-from tokenmill.training.monitoring.trackers import open_trackers
 from tokenmill.training.trainer_config import parse_step_range
 
 

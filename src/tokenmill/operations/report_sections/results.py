@@ -50,9 +50,9 @@ def _model_tiles(jobs: Sequence[_Job]) -> list[tuple[str, str]]:
     found.append((f"{training['step']:,}", f"of {units.counted(training['num_steps'], 'step')}{which}"))
     if training["loss"] is not None:
         found.append((f"{training['loss']:.4g}", f"last training loss{which}"))
-    for figure in training_curves(job):
-        if figure["title"] == "Loss" and (heldout := figure["lines"].get("held out")):
-            found.append((f"{heldout[-1][1]:.4g}", f"held-out loss{which}"))
+    losses = next((each["lines"] for each in training_curves(job) if each["title"] == "Loss"), {})
+    if heldout := losses.get("held out"):
+        found.append((f"{heldout[-1][1]:.4g}", f"held-out loss{which}"))
     return found
 
 
@@ -96,7 +96,7 @@ def _training(job: _Job) -> str:
 
 
 def _choose_figures(jobs: Sequence[_Job]) -> list[Mapping[str, Any]]:
-    """Return what the terminal shows, and the figures of the jobs that no other job reads; notes come last."""
+    """Return what the terminal shows, and the figures of the run's last jobs; notes come last."""
     last = [each for job in jobs if job["is_last"] for each in job["figures"] if not is_curve(job, each)]
     read = {job["name"] for job in jobs if not job["is_last"]}
     earlier = [

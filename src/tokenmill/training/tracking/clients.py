@@ -52,7 +52,7 @@ class TrackerClient(Protocol):
 
 
 class _TensorBoard:
-    """Event files. A purge marker hides the steps that an earlier attempt has written beyond its checkpoint."""
+    """Event files. A purge marker hides what an earlier attempt has written beyond its checkpoint."""
 
     can_rewind = True
 
@@ -101,12 +101,11 @@ class _Wandb:
         is_local = storage.is_local(target.folder)
         folder = storage.local_path(target.folder if is_local else tempfile.gettempdir())
         storage.make_folders(str(folder))
-        earlier = list(folder.glob(f"wandb/offline-run-*-{target.id}*"))
         # The client would copy the task's output, and at the exit wait for its server without an end.
         settings: dict[str, Any] = {"console": "off", "silent": True}
         if "finish_timeout" in getattr(self._module.Settings, "model_fields", ()):
             settings |= {"finish_timeout": _WANDB_FINISH_SECONDS, "finish_timeout_raises": True}
-        for path in earlier:
+        for path in folder.glob(f"wandb/offline-run-*-{target.id}*"):
             shutil.rmtree(path)
         self._run = self._module.init(
             id=target.id,
@@ -199,7 +198,7 @@ class _Mlflow:
 
     def finish(self, ending: Ending) -> None:
         status = {"complete": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}[ending]
-        self._client.update_run(self._id, status=status)
+        self._client.set_terminated(self._id, status)
 
 
 def _mlflow_name(name: str) -> str:

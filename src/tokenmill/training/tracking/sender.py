@@ -16,7 +16,7 @@ _MAX_PAUSE_SECONDS = 300.0
 _SILENT_SECONDS = 120.0
 """Time in one call after which a tracker is reported as not answering."""
 _IDLE_FACTOR = 19
-"""A long backlog is sent in a twentieth of the time, since this thread holds the training's interpreter lock."""
+"""A long backlog is sent in a twentieth of the time, since this thread shares the interpreter lock."""
 
 
 class Sender:

@@ -62,7 +62,7 @@ def find_target(
     run = storage.read_json(url) if run_url and storage.exists(url) else {}
     options = build(TrackingConfig, {**run.get("tracking", {}), **(changes or {})}, "tracking")
     group = options.name or run_url.rpartition("/")[2]
-    # The time distinguishes a run from a deleted one of the same path, whose id a tracker does not give again.
+    # The time distinguishes a run from a deleted one of the same path, whose id W&B would refuse.
     digest = hashlib.sha256(f"{run.get('created')} {folder_name} {part}".encode(errors="replace"))
     return TrackerTarget(
         options=options,

@@ -1,0 +1,169 @@
+"""One run a job with every step once, read by TensorBoard; tools/faults/trackers has the other clients."""
+
+import json
+import os
+import sys
+import threading
+from types import SimpleNamespace
+
+import pytest
+from faults.trackers_peer import read_tensorboard
+from lib.runs import job_spec, wait_until, write_yaml
+from typer.testing import CliRunner
+
+import tokenmill
+from tokenmill.api.tracking import with_tracking
+from tokenmill.cli import app
+from tokenmill.errors import ConfigError, JobError, MissingExtraError
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.events import read_events
+from tokenmill.recipes import load_recipe
+from tokenmill.training.parallel_model import ParallelModel
+from tokenmill.training.tracking import clients, sender, tracked_job
+
+TRAINER = {"preset": "test", "seq_len": 8, "batch_size": 2, "microbatch_size": 2, "num_steps": 12}
+TRAINER |= {"log_every_steps": 1, "checkpoint_every_steps": 4, "schedule": {"warmup_steps": 1}}
+TRAINER |= {"heldout_every_steps": 6, "compared_heldout": ["code"]}
+TRAINER |= {"guard": {"spike_factor": 3, "spike_window_steps": 2}}
+
+
+@pytest.fixture
+def recipe(tmp_path, trained_model):
+    inputs = dict.fromkeys(("tokens", "heldout", "code"), "text")
+    train = {"entry": "tokenmill.training.trainer.run", "layout": "gang", "inputs": inputs, "config": TRAINER}
+    inputs = {"checkpoint": "train.checkpoint", "tokenizer": "tokenizer", "heldout": "text"}
+    jobs = {
+        "train": train | {"resources": {"tasks": 1}},
+        "evaluate": job_spec("tokenmill.evaluation.runner.run", inputs),
+    }
+    inputs = {"text": trained_model.heldout[0].url, "tokenizer": trained_model.tokenizer[0].url}
+    return write_yaml(tmp_path / "recipe.yaml", {"name": "my recipe", "inputs": inputs, "jobs": jobs})
+
+
+def run(recipe, **tracking):
+    return tokenmill.run(recipe, recipe.parent / "run", {"tracking": tracking}, executor="local", quiet=True)
+
+
+def command(*words, code=0):
+    result = CliRunner().invoke(app, list(map(str, words)))
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+def check_curves(folder):
+    rows = tokenmill.open_run(folder).metrics("train")
+    [stored] = read_tensorboard(folder, "loss")
+    assert stored.points == [(row["step"], pytest.approx(row["loss"])) for row in rows]
+    # Both held-out sets are the same text.
+    [named] = read_tensorboard(folder, "heldout_loss/code")
+    assert named.points == [(step, pytest.approx(rows[step - 1]["heldout_loss"])) for step in (6, 12)]
+    [scores] = read_tensorboard(folder, "evaluation/heldout")
+    assert [step for step, _ in scores.points] == [12]
+    return stored
+
+
+def test_every_step_once_after_a_rollback_and_a_crash(recipe, tmp_path, monkeypatch):
+    backward = ParallelModel.backward
+    passes = []
+
+    def faulty(*arguments, **options):
+        passes.append(None)
+        if sent := {7: "6", 14: "10"}.get(len(passes)):  # the tracker is beyond the checkpoint
+            marks = "run/jobs/train-*/progress/tensorboard/last_step"
+            assert wait_until(lambda: [each.read_text() for each in tmp_path.glob(marks)] == [sent], 600)
+        if len(passes) == 14:
+            raise ConfigError("a crash")
+        return backward(*arguments, **options) * (10 if len(passes) == 7 else 1)
+
+    monkeypatch.setattr(ParallelModel, "backward", faulty)
+    with pytest.raises(JobError, match="a crash"):
+        run(recipe, trackers=["tensorboard"], tags=["my-tag"])
+    [train, _] = json.loads((tmp_path / "run/report.json").read_text())["jobs"]
+    assert [step for step, _ in train["curves"][0]["lines"]["training"]] == list(range(1, 11))
+    assert [step for step, _ in train["curves"][0]["dots"]["rolled back"]] == [7]
+    command("resume", tmp_path / "run")
+    stored = check_curves(tmp_path / "run")
+    assert all(word in stored.description for word in ("run/train", "my-recipe", "my-tag", "spike_factor"))
+    page = (tmp_path / "run/report.html").read_text()
+    assert page.index("<figcaption>Loss") < page.index("held out: code") < page.index('id="scheduler"')
+
+
+def test_sync_sends_a_run_that_had_no_tracker_once(recipe, tmp_path):
+    jobs = run(recipe).jobs
+    assert "the run has no tracker" in command("sync", tmp_path / "run", code=1)
+    assert run(recipe, trackers=["tensorboard"]).jobs == jobs
+    for _ in range(2):
+        assert command("sync", tmp_path / "run").count("up to date") == 2
+        check_curves(tmp_path / "run")
+
+
+def test_trackers_that_hang_or_raise_stop_no_job_and_are_alerts(recipe, monkeypatch):
+    is_over = threading.Event()
+    monkeypatch.setitem(sys.modules, "trackio", SimpleNamespace(init=lambda **_: is_over.wait()))
+    monkeypatch.setitem(clients.CLIENTS, "tensorboard", lambda *_: 1 / 0)
+    monkeypatch.setitem(tracked_job._END_SECONDS, "complete", 0.0)
+    done = run(recipe, trackers=["trackio", "tensorboard"])
+    is_over.set()
+    assert done.state == "complete"
+
+    def named():
+        return {each.details["tracker"] for each in read_events(done.path).values() if each.job == "train"}
+
+    assert wait_until(lambda: named() == {"trackio", "tensorboard"}, 600)
+    assert "ZeroDivisionError" in command("sync", done, code=1)
+
+
+def test_an_offline_job_calls_no_client(recipe, monkeypatch):
+    monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace())
+    assert not read_events(run(recipe, trackers=["wandb"], offline=True).path)
+
+
+def test_a_tracker_catches_up_after_a_lost_answer_and_keeps_what_it_cannot_overwrite(monkeypatch):
+    stored = []
+    outages = []
+
+    def send(steps):
+        stored.extend((each.step, each.metrics["loss"]) for each in steps)
+        if not outages:
+            raise ConnectionError("no answer")
+
+    def open_client(kept_step):
+        return SimpleNamespace(last_step=len(stored), can_rewind=False, send=send, finish=lambda ending: None)
+
+    monkeypatch.setattr(sender, "_FIRST_PAUSE_SECONDS", 0.0)
+    tracked = tracked_job.TrackedJob({"mlflow": sender.Sender(open_client, 0, outages.append)})
+    tracked.log_records({"step": step, "loss": 1} for step in range(1, 61))
+    tracked.flush()
+    assert wait_until(lambda: len(stored) == 60, 600)
+    tracked.go_back(40)
+    tracked.log_records({"step": step, "loss": 2} for step in range(41, 71))
+    assert tracked.end("complete", 600) == {}
+    assert stored == [(step, 1 if step <= 60 else 2) for step in range(1, 71)]
+    assert outages == ["ConnectionError: no answer"]
+
+
+def test_a_recipes_keys_win_over_the_sites_also_in_a_sweep(recipe):
+    site = Site(name="lab", tracking={"trackers": ["tensorboard"], "project": "team"})
+    loaded = load_recipe(str(recipe), ["tracking.project=mine"], sweep={"jobs.train.config.seed": [1, 2]})
+    assert with_tracking(loaded, site, "runs").tracking == {"trackers": ["tensorboard"], "project": "mine"}
+
+
+@pytest.mark.parametrize(
+    ("overrides", "error", "message"),
+    [
+        ({"tracking.trackers": ["wandb"]}, MissingExtraError, "pip install wandb"),
+        ({"jobs.train.config.trackers": ["wandb"]}, MissingExtraError, "pip install wandb"),
+        ({"tracking.trackers": ["mlflow"]}, ConfigError, "tracking.mlflow_uri="),
+        ({"tracking.trackers": ["wanb"]}, ConfigError, "wandb"),
+        ({"tracking.mlflow_uri": "http://me:secret@host"}, ConfigError, "has a password"),
+    ],
+)
+@pytest.mark.parametrize("function", ["plan", "run"])
+def test_mistakes_are_found_before_the_queue(
+    recipe, tmp_path, monkeypatch, function, overrides, error, message
+):
+    monkeypatch.setitem(sys.modules, "wandb", None)
+    monkeypatch.delenv("MLFLOW_TRACKING_URI", raising=False)
+    with pytest.raises(error, match=message):
+        getattr(tokenmill, function)(recipe, tmp_path / "run", overrides)
+    assert not os.path.exists(tmp_path / "run")
