@@ -401,10 +401,7 @@ def list_partials(url: str) -> list[FileInfo]:
 
     Object stores have none.
     """
-    if not is_local(url):
-        return []
-    partials = sorted(path for path in local_path(url).rglob(".*.partial") if path.is_file())
-    return [FileInfo(url=str(path), num_bytes=path.stat().st_size) for path in partials]
+    return local.list_partials(_path_of(url)) if is_local(url) else []
 
 
 def list_names(url: str) -> list[str]:

@@ -301,7 +301,7 @@ def text(x: float, y: float, words: str, classes: str) -> str:
 
 def drawing(width: float, height: float, parts: Sequence[str], title: str) -> str:
     """A drawing of parts; it shrinks with the page, but stays legible."""
-    min_width = 0 if width <= _PLOT_WIDTH else min(width, max(520, 0.72 * width))
+    min_width = 0 if width <= _PLOT_WIDTH else min(width, max(520, 0.6 * width))
     style = f"width:{width:.0f}px;min-width:{min_width:.0f}px"
     return (
         f'<div class="drawing"><svg viewBox="0 0 {width:.0f} {height:.0f}" style="{style}" role="img"'

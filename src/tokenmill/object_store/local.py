@@ -3,9 +3,11 @@
 import contextlib
 import errno
 import os
+from pathlib import Path
 
 from tokenmill.errors import StorageError
 from tokenmill.object_store import lookup, sharing
+from tokenmill.object_store.names import FileInfo
 
 __all__ = ["create", "fix_of", "publish", "sync_folder", "unlink", "write_partial"]
 
@@ -93,3 +95,9 @@ def publish(target: str, data: bytes, durable: bool, sync_name: bool) -> bool:
     if sync_name:
         sync_folder(target)
     return True
+
+
+def list_partials(folder: str) -> list[FileInfo]:
+    """Return the files of ``write_partial`` below a folder, sorted by path."""
+    partials = sorted(path for path in Path(folder).rglob(".*.partial") if path.is_file())
+    return [FileInfo(url=str(path), num_bytes=path.stat().st_size) for path in partials]

@@ -181,16 +181,20 @@ def run(config: ShardMergeConfig, task: Task) -> None:
     """
     pieces = task.inputs(config.input)
     header, starts, rows_of = _stored_order(task, config) if config.order else _own_order(pieces, config)
-    for number in range(task.shard.index, len(starts) - 1, task.num_shards):
+    numbers = range(task.shard.index, len(starts) - 1, task.num_shards)
+    meter = task.progress_meter()
+    for num_done, number in enumerate(numbers):
         rows = rows_of(starts[number], starts[number + 1])
         with task.output(f"{config.port}/{number:05d}.tokens") as file:
             output = _open_output(file, header, pieces[number :: len(starts) - 1])
-            _copy(pieces, rows, config, output)
+            for share in _copy(pieces, rows, config, output):
+                meter.update(
+                    f"writing file {number + 1} of {len(starts) - 1}", num_done + share, len(numbers)
+                )
             output.close()
         task.counters.add("merge/shards", 1)
         task.counters.add("merge/documents", output.num_documents)
         task.counters.add("merge/tokens", output.num_tokens)
-        task.tell(f"shard {number + 1} of {len(starts) - 1}")
 
 
 def _open_output(file: ShardSink, header: _Header, hosted: Sequence[Piece]) -> ShardOutput:
@@ -376,8 +380,11 @@ _Part = tuple[NDArray[Any], Array, NDArray[np.bool_] | None, MergedChunk]
 """Ids of a chunk, the ends of its documents, its mask, and its origin."""
 
 
-def _copy(pieces: Sequence[Piece], rows: Array, config: ShardMergeConfig, output: ShardOutput) -> None:
-    """Append some chunks to an output."""
+def _copy(
+    pieces: Sequence[Piece], rows: Array, config: ShardMergeConfig, output: ShardOutput
+) -> Iterator[float]:
+    """Append some chunks to an output; yield the share that is done after each batch."""
+    num_tokens = max(1, int(rows[:, 3].sum()))
     batch_tokens = _LOCAL_BATCH if storage.is_local(pieces[0].url) else _REMOTE_BATCH
     for batch in _runs(rows, np.cumsum(rows[:, 3]) // batch_tokens):
         parts: dict[int, _Part] = {}
@@ -391,6 +398,7 @@ def _copy(pieces: Sequence[Piece], rows: Array, config: ShardMergeConfig, output
             if output.provenance:
                 output.provenance.add_chunk(origin)
             del ids, mask  # these views would keep a shard's part of this batch while the next is fetched
+        yield output.num_tokens / num_tokens
 
 
 def _runs(items: Array, keys: Array) -> list[Array]:
