@@ -64,6 +64,19 @@ class CheckedMean(Mixer):
         return CheckedMeanModule(config.hidden_size)
 
 
+class PaddedMeanModule(CheckedMeanModule):
+    """It works in chunks of 64 tokens, so all shorter sequences cost the same."""
+
+    def forward(self, x: Tensor, positions: Tensor | None = None) -> Tensor:
+        padded = functional.pad(x, (0, 0, 0, -x.shape[1] % 64))
+        return super().forward(padded.view(-1, 64, x.shape[-1])).view_as(padded)[:, : x.shape[1]]
+
+
+class PaddedMean(Mixer):
+    def build(self, config: TransformerConfig, layer: int, layout: Layout) -> nn.Module:
+        return PaddedMeanModule(config.hidden_size)
+
+
 class SquaredModule(nn.Module):
     def __init__(self, width: int, inner: int, layout: Layout) -> None:
         super().__init__()
@@ -145,6 +158,7 @@ class FaultyModule(nn.Module):
             "counter": lambda: x * self.num_calls,
             "future": lambda: x.roll(-1, 1),
             "far future": lambda: x + functional.pad(x, (0, 0, 0, 40))[:, 40:],
+            "later chunks": lambda: torch.cat([x[:, :16], x[:, 16:].flip(1)], dim=1),
             "chunks": lambda: x.view(len(x), -1, 16, x.shape[-1]).view_as(x),
             "batch": lambda: x - x.mean(0),
             "dropout": lambda: functional.dropout(x),

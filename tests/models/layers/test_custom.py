@@ -149,7 +149,18 @@ def test_a_layer_that_needs_values_is_extrapolated_with_a_warning(caplog) -> Non
     config = replace(BASE, mixer={"kind": "sample_layers.CheckedMean"})
     assert config.mixer_of(0).other_flops(config, 0, 4096) == 6 * 4096 * BASE.hidden_size
     [warning] = caplog.messages
-    assert re.search(r"CheckedMean cannot run on the meta device \(.*sample_layers.py", warning)
+    assert re.search(r"CheckedMean cannot run on the meta device \(.*sample_layers.py.*RuntimeError", warning)
+
+
+def test_the_costs_of_a_layer_that_pads_to_chunks_grow_with_the_length() -> None:
+    config = replace(BASE, mixer={"kind": "sample_layers.PaddedMean"})
+    assert config.mixer_of(0).other_flops(config, 0, 4096) == 6 * 64 * BASE.hidden_size
+
+
+def test_a_layer_is_measured_in_a_callers_inference_mode() -> None:
+    config = CUSTOM["nothing stated"]
+    with torch.inference_mode():  # at a length that no other test has put into the cache
+        assert config.mixer_of(0).other_flops(config, 0, 101) == 6 * 101 * BASE.hidden_size
 
 
 def test_initial_values_are_the_constructors_under_the_runs_seed() -> None:
@@ -201,6 +212,7 @@ def test_good_layers_pass_the_trial(name: str) -> None:
         (faulty("buffer"), r"keeps state that it does not declare(.|\n)*changes seen"),
         (faulty("future"), "reads later tokens"),
         (faulty("far future"), "reads later tokens"),
+        (faulty("later chunks"), "reads later tokens"),
         (faulty("chunks"), "sequences of any length"),
         (faulty("batch"), "mixes the sequences"),
         (faulty("dropout"), "draws random numbers"),

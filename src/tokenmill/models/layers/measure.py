@@ -60,6 +60,7 @@ def list_shards(kind: Layer, config: TransformerConfig, tp: int) -> tuple[Parame
 
 
 @functools.lru_cache(maxsize=1024)
+@torch.inference_mode(mode=False)  # a caller may be in it, and measuring needs autograd
 def measure(
     kind: Layer, config: TransformerConfig, batch: int, seq_len: int, value_bytes: int
 ) -> ForwardCosts:
@@ -72,9 +73,9 @@ def measure(
     except TokenmillError as error:  # a real fault shows again on the CPU
         module = build_as_trained(kind, config, dtype)
         found = [vars(_run(module, random_inputs(config, 1, each, dtype))) for each in _cpu_lengths(seq_len)]
-        _warn_of_extrapolation(kind.title, error.where)
-        costs = {name: batch * _extrapolate([each[name] for each in found], seq_len) for name in found[0]}
-        return ForwardCosts(**costs)
+        _warn_of_extrapolation(kind.title, _describe(error))
+        costs = {name: _extrapolate_cost([each[name] for each in found], seq_len) for name in found[0]}
+        return ForwardCosts(**{name: batch * cost for name, cost in costs.items()})
 
 
 @functools.lru_cache(maxsize=64)
@@ -92,7 +93,7 @@ def count_state(kind: Layer, config: TransformerConfig, seq_len: int) -> int:
         module = build_as_trained(kind, config, torch.float32)
         inputs = [random_inputs(config, 1, length, torch.float32) for length in _cpu_lengths(seq_len)]
         counts = [count(module, each) for each in inputs]
-        _warn_of_extrapolation(kind.title, error.where)
+        _warn_of_extrapolation(kind.title, _describe(error))
         return _extrapolate(counts, seq_len)
 
 
@@ -119,10 +120,21 @@ def _extrapolate(counts: Sequence[int], seq_len: int) -> int:
     return round(first + strides * (second - first) + strides * (strides - 1) / 2 * curvature)
 
 
+def _extrapolate_cost(counts: Sequence[int], seq_len: int) -> int:
+    """Extrapolate at least in proportion: a layer that pads to chunks costs the same at all short lengths."""
+    return max(_extrapolate(counts, seq_len), counts[-1] * seq_len // _CPU_LENGTHS[-1])
+
+
+def _describe(error: TokenmillError) -> str:
+    cause = error.__cause__ or error
+    first_line = str(cause).partition("\n")[0]
+    return f"{error.where}: {type(cause).__name__}: {first_line}"
+
+
 @functools.cache  # a plan measures a layer many times
-def _warn_of_extrapolation(title: str, where: str) -> None:
+def _warn_of_extrapolation(title: str, reason: str) -> None:
     text = "%s cannot run on the meta device (%s), so its memory and FLOPs are extrapolated from %d tokens"
-    _log.warning(text, title, where, _CPU_LENGTHS[-1])
+    _log.warning(text, title, reason, _CPU_LENGTHS[-1])
 
 
 def random_inputs(config: TransformerConfig, batch: int, seq_len: int, dtype: torch.dtype) -> Tensor:

@@ -208,10 +208,12 @@ class _Trial:
         other_end = torch.cat([self._inputs[:, :_SPLIT], self._others[:, _SPLIT:]], dim=1)
         fix = "let a position read only itself and earlier ones; pad a convolution on the left"
         self._compare(self._module(other_end)[:, :_SPLIT], whole[:, :_SPLIT], "reads later tokens", fix)
-        if isinstance(self._kind, Mixer) and self._long.shape[1] > _LENGTH:  # it may read far ahead
-            self._long[1, :_SPLIT] = self._long[0, :_SPLIT]
-            first, second = self._module(self._long)[:, :_SPLIT]
-            self._compare(second, first, "reads later tokens", fix)
+        if isinstance(self._kind, Mixer) and self._long.shape[1] > _LENGTH:
+            # It may read far ahead, or read ahead only after its first chunk.
+            for split in sorted((_SPLIT, self._long.shape[1] - _SPLIT)):
+                self._long[1, :split] = self._long[0, :split]
+                first, second = self._module(self._long)[:, :split]
+                self._compare(second, first, "reads later tokens", fix)
         if not isinstance(self._kind, Mixer):
             end = self._module(self._inputs[:, _SPLIT:])
             self._compare(end, whole[:, _SPLIT:], "reads other tokens", "make it a Mixer")
