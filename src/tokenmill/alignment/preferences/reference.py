@@ -89,9 +89,10 @@ def rewrite(
 
     sha256, limit = session.tokenizer.sha256, examples.max_tokens and examples.max_tokens + added_tokens
     output = contextlib.nullcontext() if task.rank else open_output(task, split, kind, sha256, limit)
+    meter = task.progress_meter()
     with output as file:
         for start in range(first, end, PART_EXAMPLES):
-            task.tell(f"{split}: {start - first} of {end - first} examples")
+            meter.update(f"{split}: {start - first} of {end - first} examples", start - first, end - first)
             data = session.once(f"{split}-{start}.jsonl", functools.partial(lines, start))
             if file is not None:
                 file.write(data)

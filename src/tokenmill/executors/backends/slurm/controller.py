@@ -205,12 +205,15 @@ def _retrying(attempt: Callable[[], bool], pause_seconds: float) -> Iterator[Non
                 if attempt():
                     return
 
+    thread = threading.Thread(target=retry, name="standby", daemon=True)
     if not attempt():
-        threading.Thread(target=retry, name="standby", daemon=True).start()
+        thread.start()
     try:
         yield
     finally:
         is_over.set()
+        if thread.is_alive():  # else a standby could be submitted just after its cancellation
+            thread.join(pause_seconds)
 
 
 def _report_replacement(run_url: str, job_id: str) -> None:
