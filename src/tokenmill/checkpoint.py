@@ -38,6 +38,7 @@ from tokenmill.checkpoint_index import (
 )
 from tokenmill.errors import FormatError, InputError, StorageError
 from tokenmill.executors.job import Piece
+from tokenmill.object_store.confinement import check_url
 
 __all__ = [
     "FORMAT_VERSION",
@@ -314,6 +315,7 @@ class Checkpoint:
                     return self._remote_slice(url, name, source)
                 if url not in self._opened:
                     storage.open_input(url).close()  # safetensors reports every failure to open as not found
+                    check_url(url)
                     self._opened[url] = safetensors.safe_open(str(storage.local_path(url)), framework="pt")
             if not source:
                 return cast("Tensor", self._opened[url].get_tensor(name))

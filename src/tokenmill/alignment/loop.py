@@ -127,6 +127,20 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
     saver = _Saver(config, session, method)
     monitor = Monitor(config, session, method.num_steps, saver.progress.metrics, saver.watch.status)
     try:
+        _run_steps(config, session, method, saver, monitor)
+        with task.doing("saving", "the result"), saver.watch.status.timing("checkpoints"):
+            _hand_over(session, method.updaters[0], method.num_steps)
+        saver.watch.status.write()
+        monitor.hand_over()
+        saver.progress.release()
+    finally:  # last, since it may wait for a tracker
+        monitor.close(sys.exception())
+
+
+def _run_steps(
+    config: TuningConfig, session: Session, method: Method, saver: "_Saver", monitor: Monitor
+) -> None:
+    try:
         for step in range(saver.saved_step + 1, method.num_steps + 1):
             try:
                 monitor.add(step, _step(config, session, method, step, saver))
@@ -136,16 +150,10 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
             if step % config.checkpoint_every_steps == 0 and step < method.num_steps:
                 saver.save(step)
     except DivergenceError:
-        write_diverged_steps(task, saver.progress.metrics)
+        write_diverged_steps(session.task, saver.progress.metrics)
         raise
     finally:
         saver.watch.status.write()
-        monitor.close(sys.exception())
-    with task.doing("saving", "the result"), saver.watch.status.timing("checkpoints"):
-        _hand_over(session, method.updaters[0], method.num_steps)
-    saver.watch.status.write()
-    monitor.hand_over()
-    saver.progress.release()
 
 
 def _warn_of_few_steps(task: Task, num_steps: int) -> None:

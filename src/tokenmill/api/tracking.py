@@ -3,9 +3,11 @@
 import sys
 from dataclasses import replace
 
+from tokenmill import storage
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.planning.tracking import TrackingConfig
+from tokenmill.executors.run_state import read_run
 from tokenmill.training.tracking.target import check_destination, check_package, own_trackers
 from tokenmill.values import build
 
@@ -21,7 +23,10 @@ def with_tracking(recipe: Recipe, site: Site, run_dir: str) -> Recipe:
         MissingExtraError: a tracker's package is missing.
         ConfigError: a tracker has no place for the run.
     """
-    values = {**site.tracking, **(recipe.tracking or {})}
+    given = recipe.tracking
+    if given is None and run_dir and storage.exists(storage.join(run_dir, "run.json")):
+        given = read_run(run_dir).get("tracking")  # a repeated command must not end the curves in silence
+    values = {**site.tracking, **(given or {})}
     options = build(TrackingConfig, values, "tracking")
     kinds = [kind for job in recipe.jobs for kind in own_trackers(job)]
     if recipe.tracking or any(job.entry.startswith(_TRACKED_ENTRIES) for job in recipe.jobs):

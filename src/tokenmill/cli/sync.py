@@ -24,7 +24,8 @@ from tokenmill.training.tracking.tracked_job import send_steps
 __all__: list[str] = []
 
 _Records = list[dict[str, Any]]
-_ENDINGS: dict[str, Ending] = {"complete": "complete", "failed": "failed"}
+_ENDINGS: dict[str, Ending] = {"complete": "complete", "failed": "failed", "running": "running"}
+_FOLLOWING_ENTRY = "tokenmill.evaluation.follow.run"
 _COLUMNS = ("run", "tracker", "last_step", "outcome")
 
 
@@ -102,6 +103,8 @@ def _read_parts(run: Run, folder: JobFolder) -> Iterator[tuple[str, Mapping[str,
     urls = port_files(folder, "results") if job.entry.startswith("tokenmill.evaluation.") else {}
     results = {digest: read_result(url) for digest, url in urls.items()}
     manifest = folder.manifest()
+    if manifest is None and "every_steps" in job.config:
+        steps = steps[:-1]  # a checkpoint comes before its step's scores, which could not be added later
     if steps:
         scores = [
             each for each in map(record_of_results, results.values()) if each["step"] <= steps[-1]["step"]
@@ -113,7 +116,7 @@ def _read_parts(run: Run, folder: JobFolder) -> Iterator[tuple[str, Mapping[str,
             {**job.config.get("trainer", job.config), **(starts[-1].config if starts else {})},
             steps + scores,
         )
-    elif results and (manifest is None or "evaluated_steps" in manifest["counters"]):
+    elif results and job.entry == _FOLLOWING_ENTRY:
         yield "", job.config, list(map(record_of_results, results.values()))
     else:
         for file in manifest["outputs"] if manifest else ():

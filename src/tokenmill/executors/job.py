@@ -539,6 +539,8 @@ class Task:
         def report(text: str, left_seconds: float | None, share: float | None) -> None:
             if is_reporting:
                 self.tell(prefix + text, left_seconds=left_seconds, share=share)
+            else:
+                self.signs += 1
 
         return ProgressMeter(report, done)
 

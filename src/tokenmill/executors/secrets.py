@@ -41,6 +41,7 @@ __all__ = [
 
 HIDDEN = "***"
 """Replacement for a secret."""
+_MAX_FILE_BYTES = 1 << 20
 _MIN_VARIABLE_CHARS = 8
 """Shorter environment values are not redacted: they would match ordinary words."""
 _MIN_FILE_CHARS = 4
@@ -251,8 +252,10 @@ def known_values(files: Mapping[str, str]) -> list[str]:
     """Values of the secrets that this process can read; it cannot leak the others."""
     values = []
     for name, path in files.items():
-        with contextlib.suppress(ConfigError):
-            values.append(_read(name, path))
+        # A colleague's run may name any file, such as a pipe on which the reader would wait for ever.
+        with contextlib.suppress(ConfigError, OSError):
+            if os.path.isfile(path) and os.path.getsize(path) <= _MAX_FILE_BYTES:
+                values.append(_read(name, path))
     return values
 
 

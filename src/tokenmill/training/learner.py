@@ -168,7 +168,7 @@ class Learner:
             TrainingError: too many bad steps in a row.
             GangError: a rank is lost.
         """
-        samples = range(self.next_sample(step - 1), self.next_sample(step))
+        samples = self.samples_of(step)
         if self.skipped.holds(step, samples):
             return self._leave_out(step, stop=stop, save=save, own_seconds=own_seconds)
         clock = StepClock()
@@ -283,6 +283,10 @@ class Learner:
     def counters(self) -> dict[str, Any]:
         """Return the state that is no tensor, for a checkpoint."""
         return self._guarded.counters() | {"skipped_samples": self._skipped_samples}
+
+    def samples_of(self, step: int) -> range:
+        """Return the indices of a step's samples."""
+        return range(self.next_sample(step - 1), self.next_sample(step))
 
     def next_sample(self, step: int) -> int:
         """Return the index of the first sample after those of a step, counting all that were skipped."""

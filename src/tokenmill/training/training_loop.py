@@ -202,7 +202,12 @@ class _TrainingLoop:
 
     def _learn(self, step: int) -> StepResult:
         overlap = self._world.device.type == "cuda"  # on a CPU, messages take the cores that compute
-        with self._profiler.step(step), self._task.doing("step", f"step {step}"):
+        # A step that is left out takes no time, and the watch for hangs must not expect that of the others.
+        is_left_out = self._learner.skipped.holds(step, self._learner.samples_of(step))
+        with (
+            self._profiler.step(step),
+            self._task.doing("skipped step" if is_left_out else "step", f"step {step}"),
+        ):
             stop = self._task.stop_requested()
             save, own_seconds, _ = self._watch.begin_step()
             advising = advising_on_data(self._task, self._learner.skipped, self._learner.refused)
@@ -292,7 +297,7 @@ class _TrainingLoop:
     def _locate(self, step: int) -> dict[str, int]:
         return {
             "consumed_tokens": self._batches.consumed_tokens(step),
-            "first_sample": self._learner.next_sample(step) - self._batches.step(step).batch_size,
+            "first_sample": self._learner.samples_of(step).start,
         }
 
     def _save(self, step: int) -> None:

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.errors import InputError
-from tokenmill.object_store.confinement import is_inside
 from tokenmill.operations.runs.listing import RunSummary, RunWatch, find_runs, poll_all
 from tokenmill.ui.caching import Polled, RecentResults, poll_seconds
 from tokenmill.ui.open_run import OpenRun
@@ -52,7 +51,7 @@ class RunCatalog:
         return self._open.get(name, url, lambda: OpenRun(name, url))
 
     def _find(self) -> dict[str, str]:
-        return {self._name_of(url): url for url in find_runs(self.folders) if is_inside(url)}
+        return {self._name_of(url): url for url in find_runs(self.folders)}
 
     def _name_of(self, url: str) -> str:
         """Return a run's path within its folder; after the folder's name, if there are several."""

@@ -1,7 +1,7 @@
 """The data of a view's charts, from curves that are kept in memory up to a limit."""
 
 import threading
-from collections import OrderedDict
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,8 +13,10 @@ from tokenmill.ui.trainings import ShownTraining
 
 __all__: list[str] = []
 
-_MAX_BYTES = 100_000_000
-"""Memory for the rows of other trainings than the one being read; a million steps take about as much."""
+_MAX_IDLE_BYTES = 100_000_000
+"""Memory for the rows of trainings that no page follows; a million steps take about as much."""
+_KEEP_SECONDS = 120.0
+"""Time for which growing curves are kept whatever their size, since each poll would read them again."""
 _PARSE_SECONDS = 0.3
 """Time for the JSON lines of earlier releases in one request, after which the page shows what there is."""
 
@@ -24,7 +26,7 @@ class ChartSource:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._readers: OrderedDict[tuple[str, float], CurveReader] = OrderedDict()
+        self._readers: dict[tuple[str, float], tuple[CurveReader, float]] = {}
 
     def charts(self, trainings: Sequence[ShownTraining], query: Query) -> dict[str, Any]:
         """Return the titles of the charts, the points of each training that is not hidden, and remarks."""
@@ -46,14 +48,14 @@ class ChartSource:
     def _series(self, training: ShownTraining, options: SeriesOptions) -> dict[str, Any]:
         now = training.run.now
         key = ("series", training.job, options)
-        known: dict[str, Any] = training.run.remember(key, now.stage(training.job), dict)
-        is_complete = now.jobs[training.job].status.state == "complete"
+        view = now.jobs[training.job]
+        version = (now.stage(training.job), view.status.message, view.training and view.training.step)
+        known: dict[str, Any] = training.run.remember(key, version, dict)
         with self._lock:
-            if not known or known["is_behind"] or not is_complete:
+            if not known or known["is_behind"]:
                 reader = self._reader(training)
                 curves = reader.poll(_PARSE_SECONDS)
-                if known.get("num_rows") != curves.num_rows:
-                    known.update(build_series(curves, options), num_rows=curves.num_rows)
+                known.update(build_series(curves, options), num_rows=curves.num_rows)
                 known.update(is_behind=reader.is_behind, problems=list(reader.problems.values()))
             return dict(known)
 
@@ -61,10 +63,12 @@ class ChartSource:
         now = training.run.now
         folder = now.folder(training.job)
         key = (folder.url, now.record["created"])
-        reader = self._readers.pop(key, None) or CurveReader(folder)
-        while sum(other.num_bytes for other in self._readers.values()) > _MAX_BYTES:
-            self._readers.popitem(last=False)
-        self._readers[key] = reader
+        reader, _ = self._readers.pop(key, None) or (CurveReader(folder), 0.0)
+        idle = [other for other, (_, until) in self._readers.items() if until < time.monotonic()]
+        while sum(self._readers[other][0].num_bytes for other in idle) > _MAX_IDLE_BYTES:
+            del self._readers[idle.pop(0)]
+        grows = reader.is_behind or now.jobs[training.job].status.state == "running"
+        self._readers[key] = (reader, time.monotonic() + _KEEP_SECONDS if grows else 0.0)
         return reader
 
 

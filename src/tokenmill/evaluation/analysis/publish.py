@@ -44,7 +44,7 @@ class PublishConfig:
     """Trackers that log each step: tensorboard, wandb, mlflow, trackio. TensorBoard's files are in the
     job's ``progress/``."""
     project: str = ""
-    """Project name for online trackers; empty: that of the section ``tracking``."""
+    """Project name for online trackers; empty: that of the section ``tracking``, or the job's name."""
 
     def __post_init__(self) -> None:
         if not (self.folder or self.trackers):

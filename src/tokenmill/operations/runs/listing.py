@@ -19,6 +19,7 @@ from tokenmill import storage
 from tokenmill.errors import MissingExtraError, TokenmillError
 from tokenmill.executors.backends.slurm.queue_view import QueueView, share_query
 from tokenmill.executors.run_state import driver_of, queue_of, read_run
+from tokenmill.object_store.confinement import is_inside
 from tokenmill.operations.cost import prices_of, total
 from tokenmill.operations.job_labels import shards_done, state_label, state_of_run
 from tokenmill.operations.runs.remaining import RunEta, done_share, estimate_run
@@ -106,7 +107,9 @@ def find_runs(folders: Sequence[str], on_error: Callable[[str], None] = _log.war
 
 
 def _may_be_folder(url: str) -> bool:
-    return os.path.isdir(url) if storage.is_local(url) else not url.endswith(_DATA_SUFFIXES)
+    if storage.is_local(url):
+        return os.path.isdir(url) and (not os.path.islink(url) or is_inside(url))
+    return not url.endswith(_DATA_SUFFIXES)
 
 
 def _new_folders(urls: Sequence[str], seen: set[str]) -> list[str]:

@@ -126,11 +126,12 @@ class StatusWriter:
     def write(self) -> None:
         """Write the status and the curves now."""
         if self._task.rank == 0:
+            # The curves come first, since a new status is the sign for readers that they have grown.
+            with self._lock, self._advisory("the end of the curves"):
+                self._curves.write()
             with self._lock, self._advisory("the status"):
                 status = replace(self._status, updated=time.time(), seconds=dict(self._seconds))
                 write_training_status(self._task.job_url, status)
-            with self._lock, self._advisory("the end of the curves"):
-                self._curves.write()
 
     def _load_checkpoint(self, step: int) -> None:
         """Take over a checkpoint that was written earlier; a branched training has none of its own yet."""

@@ -17,7 +17,7 @@ from tokenmill.training.tracking.target import TrackerTarget
 
 __all__: list[str] = []
 
-Ending = Literal["complete", "stopped", "failed"]
+Ending = Literal["complete", "stopped", "failed", "running"]
 NO_STEP = -1
 """Below step 0, at which an external model is evaluated."""
 _WANDB_FINISH_SECONDS = 20
@@ -60,7 +60,9 @@ class _TensorBoard:
         folder = storage.join(target.folder, "tensorboard")
         self._mark = storage.join(folder, "last_step")
         written = storage.read_bytes(self._mark) if storage.exists(self._mark) else b""
-        self.last_step = min(int(written or NO_STEP), kept_step)
+        self.last_step = int(written or NO_STEP)
+        if target.may_rewind:
+            self.last_step = min(self.last_step, kept_step)
         storage.write_atomic(self._mark, b"%d" % self.last_step)
         module = importlib.import_module("torch.utils.tensorboard")
         self._writer = module.SummaryWriter(str(storage.local_path(folder)), purge_step=self.last_step + 1)
@@ -105,8 +107,10 @@ class _Wandb:
         settings: dict[str, Any] = {"console": "off", "silent": True}
         if "finish_timeout" in getattr(self._module.Settings, "model_fields", ()):
             settings |= {"finish_timeout": _WANDB_FINISH_SECONDS, "finish_timeout_raises": True}
-        for path in folder.glob(f"wandb/offline-run-*-{target.id}*"):
-            shutil.rmtree(path)
+        self._kept_step = kept_step
+        self._replaced = list(folder.glob(f"wandb/offline-run-*-{target.id}*"))
+        if self._replaced:
+            time.sleep(1)  # such a folder is named by its second
         self._run = self._module.init(
             id=target.id,
             resume="allow",
@@ -127,11 +131,13 @@ class _Wandb:
     def send(self, steps: Sequence[TrackedStep]) -> None:
         for each in steps:
             self._run.log(_with_table(self._module, each), step=each.step, commit=True)
+        while self._replaced and self.can_rewind and steps[-1].step >= self._kept_step:
+            shutil.rmtree(self._replaced.pop())
 
     def finish(self, ending: Ending) -> None:
         if ending == "stopped":
             self._run.mark_preempting()
-        self._run.finish(exit_code=0 if ending == "complete" else 1)
+        self._run.finish(exit_code=0 if ending in ("complete", "running") else 1)
 
 
 class _Trackio:
@@ -197,8 +203,8 @@ class _Mlflow:
         self._client.log_batch(self._id, batch, synchronous=True)
 
     def finish(self, ending: Ending) -> None:
-        status = {"complete": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}[ending]
-        self._client.set_terminated(self._id, status)
+        if status := {"complete": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}.get(ending):
+            self._client.set_terminated(self._id, status)
 
 
 def _mlflow_name(name: str) -> str:

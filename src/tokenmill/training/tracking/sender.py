@@ -2,6 +2,7 @@
 
 import bisect
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -13,6 +14,7 @@ __all__: list[str] = []
 _BATCH_STEPS = 50
 _FIRST_PAUSE_SECONDS = 2.0
 _MAX_PAUSE_SECONDS = 300.0
+_LAST_TRY_SECONDS = 5.0
 _SILENT_SECONDS = 120.0
 """Time in one call after which a tracker is reported as not answering."""
 _IDLE_FACTOR = 19
@@ -70,6 +72,8 @@ class Sender:
 
     def wait(self, deadline: float) -> None:
         """Wait for the end until a monotonic time, or until the tracker has long been silent."""
+        if self.problem and math.isfinite(deadline):  # nodes should not idle for a tracker that is down
+            deadline = min(deadline, time.monotonic() + _LAST_TRY_SECONDS)
         while self._thread.is_alive():
             if time.monotonic() >= deadline or self._is_silent_for(_SILENT_SECONDS):
                 self._report("it has not taken all steps in time")

@@ -30,6 +30,8 @@ class TrackerTarget:
     config: Mapping[str, Any]
     folder: str
     """A URL in the job's folder, for the files of clients."""
+    may_rewind: bool = True
+    """Whether later steps than those that are sent will be repeated, and so are to be removed."""
 
 
 def own_trackers(job: Job) -> list[TrackerKind]:
@@ -67,7 +69,7 @@ def find_target(
     return TrackerTarget(
         options=options,
         id=digest.hexdigest()[:20],
-        project=options.project or re.sub(r"[^\w.-]+", "-", run.get("name", job)),
+        project=options.project or re.sub(r"[^\w.-]+", "-", run["name"] if options.trackers and run else job),
         group=group,
         name="/".join(filter(None, [group, job, part])),
         config=config,

@@ -5,6 +5,7 @@ import math
 import shlex
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Self
 
 from tokenmill.executors.job import Task, TaskStopped
@@ -123,7 +124,7 @@ def send_steps(
 ) -> dict[str, str]:
     """Send those records that the trackers lack, and return the problem of each one that has failed."""
     last_step = max((record["step"] for record in records), default=NO_STEP)
-    tracked = _open_trackers(target, kinds, last_step, lambda kind, problem: None)
+    tracked = _open_trackers(replace(target, may_rewind=False), kinds, last_step, lambda kind, problem: None)
     tracked.log_records(records)
     tracked.flush()
     return tracked.end(ending, math.inf)

@@ -2,6 +2,7 @@
 
 import json
 import math
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -26,6 +27,8 @@ _USUAL_NORMALISATION = "per_character"
 class _ItemPlace(NamedTuple):
     """The line of an item in a file of details."""
 
+    order: tuple[int, str]
+    """Its id after the id's length, so that numbers sort as numbers."""
     url: str
     start: int
     num_bytes: int
@@ -59,14 +62,17 @@ def _score_text(entry: Mapping[str, Any]) -> str:
 def _render_items(model: ScoredModel, task: str, query: Query) -> Html:
     entry = model.entries[task]
     version = (model.run.now.stage(model.job), model.name, task)
-    places = model.run.remember("items", version, lambda: list(_find_items(model, task)))
+    places = model.run.remember("items", version, lambda: sorted(_find_items(model, task)))
     if not places:
         return section("Items", note("The run does not have the details of this evaluation."))
-    verdicts = ["all", *sorted({place.verdict for place in places} - {""})]
+    counts = {"all": len(places)} | Counter(sorted(place.verdict for place in places if place.verdict))
+    verdicts = {verdict: f"{verdict}: {count:,}" for verdict, count in counts.items()}
     only = query.choice("only", verdicts)
     shown, pages = paginate([each for each in places if only in ("all", each.verdict)], query, _PAGE_SIZE)
     records = (json.loads(storage.read_range(each.url, each.start, each.num_bytes).data) for each in shown)
-    filters = choices({verdict: query.address(only=verdict, page="") for verdict in verdicts}, only)
+    filters = choices(
+        {label: query.address(only=each, page="") for each, label in verdicts.items()}, verdicts[only]
+    )
     return section("Items", filters, *(_render_item(record, entry) for record in records), pages)
 
 
@@ -90,7 +96,13 @@ def _scan(url: str, model: ScoredModel, task: str) -> Iterator[_ItemPlace]:
         start = len(header)
         for line in file:
             if (record := json.loads(line))["task"] == task:
-                yield _ItemPlace(url, start, len(line), _verdict(record, entry))
+                yield _ItemPlace(
+                    (len(str(record["id"])), str(record["id"])),
+                    url,
+                    start,
+                    len(line),
+                    _verdict(record, entry),
+                )
             start += len(line)
 
 

@@ -20,9 +20,12 @@ from tokenmill.ui.trainings import choose_trainings
 __all__: list[str] = []
 
 _PAGE_SIZE = 32
+_FETCHED_SAMPLES = 8 * _PAGE_SIZE
+"""Samples of one command, so that turning a page does not score the batch again."""
 _MAX_SECONDS = 600
 _MAX_PROCESSES = 2
-_processes = threading.BoundedSemaphore(_MAX_PROCESSES)
+_processes: list["subprocess.Popen[bytes]"] = []
+_lock = threading.Lock()
 
 
 def render_samples(catalog: RunCatalog, query: Query, allowed_modules: Sequence[str]) -> Html:
@@ -35,7 +38,10 @@ def render_samples(catalog: RunCatalog, query: Query, allowed_modules: Sequence[
     words += [f"--first-sample={query.count('sample')}"] if query.text("sample") else []
     words += ["--loss"] if query.count("loss") else []
     words += [f"--allow-module={module}" for module in allowed_modules]
-    found = _run_command(words, [f"--limit={_PAGE_SIZE}", f"--offset={page * _PAGE_SIZE}"], catalog.folders)
+    block, start = divmod(page * _PAGE_SIZE, _FETCHED_SAMPLES)
+    paging = [f"--limit={_FETCHED_SAMPLES}", f"--offset={block * _FETCHED_SAMPLES}"]
+    version = (words, block, training.run.now.stage(training.job), len(training.run.events()))
+    found = training.run.remember("samples", version, lambda: _run_command(words, paging, catalog.folders))
     [batch] = training.run.redactor.value(found["steps"])
     scored = (
         ""
@@ -59,7 +65,7 @@ def render_samples(catalog: RunCatalog, query: Query, allowed_modules: Sequence[
         tag("div.controls", *buttons),
         note(f"{batch['num_samples']:,} samples{_loss(batch)}{scored}."),
         *map(note, found["notes"]),
-        *map(_render_sample, batch["samples"]),
+        *map(_render_sample, batch["samples"][start : start + _PAGE_SIZE]),
         tag("nav.pages", *pages),
         note("To train without this batch: ", tag("code", batch["skip_option"])),
         note("In a terminal: ", tag("code", shlex.join(["tokenmill", *words]))),
@@ -69,21 +75,31 @@ def render_samples(catalog: RunCatalog, query: Query, allowed_modules: Sequence[
 def _run_command(words: Sequence[str], paging: Sequence[str], folders: Sequence[str]) -> Mapping[str, Any]:
     # -P keeps the working folder, which may be a colleague's, off the module path.
     command = [sys.executable, "-P", "-m", "tokenmill.cli", *words, *paging, "--json"]
+    command.append("--device=cpu")  # a GPU of this host may be the training's
     command += [f"--within={folder}" for folder in folders]
     fix = f"on a compute node: {shlex.join(['tokenmill', *words])}"
-    try:
-        with _processes:
-            done = subprocess.run(
-                command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_MAX_SECONDS, check=False
-            )
-    except subprocess.TimeoutExpired as error:
-        raise InputError(f"the samples take more than {_MAX_SECONDS} s on this host", fix=fix) from error
-    if done.returncode < 0:
-        raise InputError("the search for the samples was killed, perhaps for its memory", fix=fix)
-    if done.returncode:
-        raise InputError(done.stderr.decode(errors="replace").strip().removeprefix("error: "))
-    found: Mapping[str, Any] = json.loads(done.stdout)
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe) as process:
+        _end_older_processes(process)
+        try:
+            printed, errors = process.communicate(timeout=_MAX_SECONDS)
+        except subprocess.TimeoutExpired as error:
+            process.kill()
+            raise InputError(f"the samples take more than {_MAX_SECONDS} s on this host", fix=fix) from error
+    if process.returncode < 0:
+        raise InputError("the search for samples was ended by newer ones, or for its memory", fix=fix)
+    if process.returncode:
+        raise InputError(errors.decode(errors="replace").strip().removeprefix("error: "))
+    found: Mapping[str, Any] = json.loads(printed)
     return found
+
+
+def _end_older_processes(new: "subprocess.Popen[bytes]") -> None:
+    """Keep the newest few; the page that has asked for an older one has most likely moved on."""
+    with _lock:
+        _processes[:] = [*(each for each in _processes if each.returncode is None), new]
+        for process in _processes[:-_MAX_PROCESSES]:
+            process.kill()
 
 
 def _loss(item: Mapping[str, Any]) -> str:

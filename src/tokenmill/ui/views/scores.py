@@ -113,7 +113,7 @@ def _column(benchmark: str, models: Sequence[ScoredModel]) -> list[object]:
     best = (min if is_text else max)(values) if values[1:] and len(setups) == 1 else None
     heading = join(
         benchmark,
-        note("bits per byte; lower is better") if is_text else "",
+        note("bits per byte; lower is better") if is_text else _metric_note(next(filter(None, entries))),
         note("not comparable: items or prompts differ") if len(setups) > 1 else "",
     )
     cells = [
@@ -123,6 +123,13 @@ def _column(benchmark: str, models: Sequence[ScoredModel]) -> list[object]:
         for model, score in zip(models, scores, strict=True)
     ]
     return [heading, *cells]
+
+
+def _metric_note(entry: Mapping[str, Any]) -> Html:
+    score = primary_score(entry)
+    name = next((name for name, each in entry["metrics"].items() if each is score), "mean of its tasks")
+    chance = f"; chance {entry['random_baseline']:.2f}" if entry.get("random_baseline") else ""
+    return note(name.replace("_", " "), chance)
 
 
 def _setup(model: ScoredModel, benchmark: str) -> tuple[object, ...]:
