@@ -20,7 +20,7 @@ import pytest
 from own_home import enter_empty_home, remove_downloads
 from slow_parts import choose_part
 
-from tokenmill import storage
+from tokenmill import storage, telemetry
 
 collect_ignore = ["support"]
 
@@ -193,6 +193,12 @@ def empty_cache(downloads: Path) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(language_id, "obtain_archive", obtain_once)
         yield
+
+
+@pytest.fixture(autouse=True)
+def eager_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every job reports its progress at once, so that this code runs however fast the machine is."""
+    monkeypatch.setattr(telemetry, "_FIRST_REPORT_SECONDS", 0.0)
 
 
 @pytest.fixture(autouse=True)

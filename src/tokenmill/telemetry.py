@@ -30,6 +30,7 @@ __all__ = [
 Number = int | float
 STATUS_SECONDS = 5.0
 """Pause between two reports of a task's progress, each of which is a write to the run's storage."""
+_MIN_MEASURED_SECONDS = 2.0
 _FIRST_REPORT_SECONDS = 2.0
 """Work that ends sooner reports no progress, so that short shards cost no write."""
 
@@ -166,14 +167,18 @@ class Throttle:
 class ProgressMeter:
     """Reports the progress of some work every few seconds, with an ETA from its mean speed.
 
+    The speed counts from the first result on, since that may have waited for imports and kernels.
+
     Args:
         report: gets the text, the seconds left and the share that is done; None for what is unknown.
         done: work that earlier attempts have done, which says nothing about the speed.
         clock: must be monotonic.
 
-    >>> meter = ProgressMeter(print, done=10, clock=iter([0.0, 1.0, 4.0, 4.0, 4.0]).__next__)
-    >>> meter.update("15 of 100 rows", 15, 100)
-    >>> meter.update("30 of 100 rows", 30, 100)
+    >>> now = 0.0
+    >>> meter = ProgressMeter(print, clock=lambda: now)
+    >>> for now, done in ((9.0, 10), (13.0, 30)):
+    ...     meter.update(f"{done} of 100 rows", done, 100)
+    10 of 100 rows None 0.1
     30 of 100 rows 14.0 0.3
     """
 
@@ -186,8 +191,8 @@ class ProgressMeter:
         self._report = report
         self._done_before = done
         self._clock = clock
-        self._began = clock()
-        self._due = self._began + _FIRST_REPORT_SECONDS
+        self._first: tuple[float, float] | None = None
+        self._due = clock() + _FIRST_REPORT_SECONDS
         self._has_reported = False
 
     def is_due(self) -> bool:
@@ -196,15 +201,18 @@ class ProgressMeter:
 
     def update(self, text: str, done: float = 0, total: float = 0) -> None:
         """Report a line if one is due; ``done`` and ``total`` have any one unit, and give the ETA."""
+        now = self._clock()
+        if self._first is None and done > self._done_before:
+            self._first = (now, done)
         if not self.is_due():
             return
-        if self._done_before < done < total:
-            seconds_each = (self._clock() - self._began) / (done - self._done_before)
-            self._report(text, (total - done) * seconds_each, done / total)
-        else:
-            self._report(text, None, None)
+        began, done_then = self._first or (now, done)
+        is_measured = now - began >= _MIN_MEASURED_SECONDS
+        has_eta = is_measured and done_then < done < total
+        left_seconds = (total - done) * (now - began) / (done - done_then) if has_eta else None
+        self._report(text, left_seconds, done / total if 0 < done < total else None)
         self._has_reported = True
-        self._due = self._clock() + STATUS_SECONDS
+        self._due = self._clock() + (STATUS_SECONDS if is_measured or not total else _MIN_MEASURED_SECONDS)
 
     def finish(self, text: str) -> None:
         """Replace the last line, if there was one, so that its ETA does not remain during later work."""

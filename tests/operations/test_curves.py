@@ -61,6 +61,14 @@ def test_every_step_counts_once_after_a_restart_and_a_rollback(folder):
         ]
 
 
+def test_steps_that_were_made_on_other_ranks_replace_those_of_a_dead_attempt(folder):
+    dead = train(CurveWriter(folder.url, "a", 0), 1, 2)
+    dead.add(RowKind.CHECKPOINT, 2, {})
+    train(dead, 3, 5)
+    CurveWriter(folder.url, "b", 4, [{"step": step, "loss": 2} for step in range(1, 5)]).write()
+    assert CurveReader(folder).poll().column("loss").tolist() == [1, 1, 2, 2]
+
+
 def test_a_poll_reads_only_new_rows_also_on_s3(s3_base, monkeypatch):
     writer = train(CurveWriter(s3_base, "a", 0), 1, 5000)
     reader = CurveReader(JobFolder(s3_base))

@@ -1,5 +1,6 @@
 """A user's code that is not allowed, has changed, or lacks a package: what is said, and when."""
 
+import importlib
 import json
 import shlex
 import socket
@@ -62,6 +63,17 @@ def run_cell(source: str) -> None:
 def run_job(job: dict[str, Any], run_dir: str = "run", **inputs: str) -> Any:
     Path("mine.yaml").write_text(json.dumps({"name": "mine", "inputs": inputs, "jobs": {"one": job}}))
     return tokenmill.run("mine.yaml", run_dir, executor="local", quiet=True)
+
+
+def test_an_edited_module_that_is_still_loaded_is_named(capsys: pytest.CaptureFixture[str]) -> None:
+    def is_warned(divisor: int, run_dir: str) -> bool:
+        Path("my_cell.py").write_text(f"{ENTRY}DIVISOR = {divisor}")
+        run_job({"entry": "my_cell.cell_job"}, run_dir)
+        return "my_cell was edited after" in capsys.readouterr().err
+
+    assert (is_warned(1, "a"), is_warned(-1, "b")) == (False, True)
+    importlib.reload(sys.modules["my_cell"])
+    assert not is_warned(-1, "c")
 
 
 def test_a_redefined_function_is_noticed_and_a_new_run_takes_it(caplog: pytest.LogCaptureFixture) -> None:

@@ -238,6 +238,16 @@ def test_a_branch_with_other_options_leads_back_to_its_trunk(training):
     assert "a step after 8" in call("samples", training.run_dir, 8, code=1)
 
 
+def test_names_survive_a_second_merge(training):
+    options = {"target_tokens": 300, "chunk_tokens": 40, "seed": 3}
+    training.jobs["again"] = job_spec("tokenmill.tokens.merge.run", {"tokens": "merge.tokens"}, options)
+    training.jobs["train"]["inputs"] = {"tokens": "again.tokens"}
+    training.run()
+    for job in ("tokens", "merge"):
+        shutil.rmtree(training.job(job) / "data")
+    training.check()
+
+
 def test_on_the_fly(training):
     inputs = {"documents": "documents", "tokenizer": "tokenizer"}
     train = {"entry": "tokenmill.training.on_the_fly.run", "inputs": inputs | {"tokens": "index.train"}}
@@ -306,6 +316,7 @@ def test_the_command_writes_nothing_imports_no_torch_and_explains_bad_input(trai
     }.items():
         assert message in call("samples", training.run_dir, *arguments.split(), code=1)
     assert "FIRST-LAST" in training.run("skip_steps=x", code=1)
+    assert "no such step" in training.run("skip_steps=9999", options=["--dry-run"], code=1)
     moved = (training.folder / "tokenizer.json").rename(training.folder / "moved.json")
     assert "--tokenizer FILE" in training.show(1)["notes"][0]
     shutil.rmtree(training.job("train") / "progress")

@@ -182,9 +182,9 @@ def test_zoom_axes_and_smoothing_are_in_the_address(browser, address):
 
     with visit(browser, address, run="first", x="tokens", logy=1, smooth=10) as page:
         settle(page)
-        raw, smooth, checkpoints = read_traces(page, "loss")
+        raw, smooth, kept, deleted = read_traces(page, "loss")
         assert smooth["y"][5] == pytest.approx(sum(raw["y"][4:7]) / 3)
-        assert checkpoints["x"] == [step * 4 * 32 for step in (10, 20, 30)]
+        assert (deleted["x"], kept["x"]) == ([10 * 128], [20 * 128, 30 * 128])
         assert page.evaluate("document.querySelector('.js-plotly-plot').layout.yaxis.type") == "log"
         start, end = place_of_step(page, 10), place_of_step(page, 20)
         page.mouse.move(start[0] - 5, start[1])

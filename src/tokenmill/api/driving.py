@@ -37,6 +37,7 @@ from tokenmill.executors.backends.slurm.user_settings import with_user_secrets
 from tokenmill.executors.backends.torchrun import TorchrunExecutor
 from tokenmill.executors.control.controller import check_kind, hand_over, leave_gate
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.executors.inputs.task_limit import describe_task_limits
 from tokenmill.executors.job import Recipe
@@ -110,6 +111,7 @@ def start_run(
         print(line, file=sys.stderr)
     executor = make_executor(placement, run_dir, only_look=manner.dry_run)
     check_kind(manner.controller, executor)
+    _warn_of_stale_modules(run.recipe)
     loaded, estimates = fit_recipe(run.recipe, run.file, run_dir, manner.hardware, run.overrides)
     if run.file:  # evaluate has no file, and names the weights itself
         print_commits(loaded, run_dir, output)
@@ -151,6 +153,15 @@ def start_run(
         raise
     if detach:
         leave_run(run_dir, manner.controller, executor)
+
+
+def _warn_of_stale_modules(recipe: Recipe) -> None:
+    for name in UserModules().find_stale(recipe.jobs):
+        print(
+            f"warning: the file of the module {name} was edited after this process imported it. The executor "
+            "local and load_model still use the OLD code: restart the kernel, or use importlib.reload",
+            file=sys.stderr,
+        )
 
 
 def leave_run(run_dir: str, controller: str, executor: Executor) -> None:

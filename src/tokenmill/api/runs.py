@@ -24,6 +24,8 @@ from tokenmill.values import unknown
 
 __all__ = ["Plot", "Run", "open_run"]
 
+_MAX_MEMBERS = 4
+"""With two losses each they use all eight colours."""
 _LOSSES = ("loss", "heldout_loss")
 
 
@@ -35,7 +37,11 @@ class Plot:
     """The content of an SVG file."""
 
     def save(self, path: PathLike) -> None:
-        """Write the SVG file."""
+        """Write the SVG file; raises InputError for the ending of another format."""
+        if (name := path_text(path, "path")).lower().endswith((".png", ".jpg", ".jpeg", ".pdf")):
+            raise InputError(
+                "a plot is saved as SVG", where="path", expected="a name that ends in .svg", got=name
+            )
         storage.write_atomic(storage.absolute(path_text(path, "path")), self.svg.encode())
 
     def _repr_svg_(self) -> str:
@@ -109,12 +115,17 @@ class Run:
     def plot(self, *metrics: str, job: str = "") -> Plot:
         """Draw metrics over the steps of a job, or of all trainings; by default the losses.
 
+        Of a sweep, the best four members are drawn.
+
         Raises:
             ConfigError: there is no such job or metric.
             InputError: nothing is logged yet.
         """
         points: dict[str, dict[str, list[tuple[float, float]]]] = {}
-        for row in self.metrics(job):
+        worse = set() if job else self._find_worse_members()
+        for row in (each for each in self.metrics(job) if each["job"] not in worse):
+            # The last step may be measured on a larger sample too, which would put a kink into the curve.
+            row["heldout_loss"] = row.get("usual_heldout_loss", row.get("heldout_loss"))
             for name, value in row.items():
                 if "step" in row and isinstance(value, int | float) and math.isfinite(value):
                     points.setdefault(name, {}).setdefault(row["job"], []).append((row["step"], value))
@@ -139,6 +150,14 @@ class Run:
     def report(self) -> str:
         """Write ``report.json`` and ``report.html`` anew, and return the path of the page."""
         return write_report(self.path, redactor_of(self.path))
+
+    def _find_worse_members(self) -> set[str]:
+        """Return the members of a sweep that would crowd a plot, or stretch its axis."""
+        rows = self.sweep()
+        best = [row for row in rows if row["state"] != "diverged"] or rows
+        origins = {row["origin"] for row in rows}
+        drawn = [[row["job"] for row in best if row["origin"] == origin][:_MAX_MEMBERS] for origin in origins]
+        return {row["job"] for row in rows}.difference(*drawn)
 
     def _states(self) -> Mapping[str, str]:
         return {name: status.state for name, status in self.jobs.items()}

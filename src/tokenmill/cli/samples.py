@@ -131,10 +131,12 @@ def _print(value: Mapping[str, Any], *, is_full: bool) -> None:
         scored = "" if checkpoint is None else f" by the checkpoint of step {checkpoint}"
         print(f"{head}{_format_loss(step)}{scored}")
         for sample in step["samples"]:
-            print(f"\nsample {sample['index']} of {_one_line(sample['input'])}{_format_loss(sample)}")
+            named = "" if sample["input"] == "tokens" else f" of the input {_one_line(sample['input'])}"
+            print(f"\nsample {sample['index']}{named}{_format_loss(sample)}")
             for document in sample["documents"]:
                 _print_document(document, is_full=is_full)
-        print(f"\nto train without this batch, add to tokenmill run: {_one_line(step['skip_option'])}\n")
+        if step["skip_option"]:
+            print(f"\nto train without this batch, add to tokenmill run: {_one_line(step['skip_option'])}\n")
 
 
 def _print_document(document: Mapping[str, Any], *, is_full: bool) -> None:

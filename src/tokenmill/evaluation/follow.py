@@ -112,7 +112,11 @@ def _follow(config: FollowConfig, task: Task, results: StepResults, tracked: Tra
         if new := _select_steps(config, [step for step in available if step not in done]):
             task.tell(f"evaluating step {new[0]}, {len(new) - 1} more pending")
             _evaluate(config.evaluation, task, results, checkpoint.step_folder(folder, new[0]), new[0])
-            tracked.log_records(map(results.read_record, {new[0]} & set(results.steps())))  # unless missed
+            if new[0] < max(
+                done, default=0
+            ):  # the training has rolled back, and trackers take steps in order
+                tracked.go_back(new[0] - 1)
+            tracked.log_records(results.read_record(step) for step in results.steps() if step >= new[0])
             tracked.flush()
             done.add(new[0])
             since = time.monotonic()

@@ -158,7 +158,7 @@ def _print_losses(figures: Sequence[Mapping[str, Any]]) -> None:
     width = max(len(figure["job"]) for figure in figures)
     for figure in figures:
         ends = [
-            f"{label} {line[0][1]:.2f} -> {line[-1][1]:.2f}"
+            f"{label} {line[0][1]:.2f} -> {line[-1][1]:.2f}" if line[1:] else f"{label} {line[0][1]:.2f}"
             for label, line in figure["lines"].items()
             if line
         ]

@@ -131,7 +131,8 @@ def _read_copy(name: str, job: SweptJob, state: str, folder: JobFolder) -> _Copy
 
 def _ends_without_numbers(last: Mapping[str, Any]) -> bool:
     """Return whether loss or gradient of the last step, or the held-out loss after it, is not finite."""
-    names = ["loss", "gradient_norm", *["heldout_loss"] * ("heldout_sequences" in last)]
+    names = [] if last.get("num_valid") == 0 else ["loss", "gradient_norm"]  # skip_steps may name it
+    names += ["heldout_loss"] if "heldout_sequences" in last else []
     return not all(_is_finite(last.get(name, 0.0)) for name in names)
 
 

@@ -366,6 +366,7 @@ def build_learner(
         guard=config.guard,
     )
     learner.skipped = SkippedData.parse(vars(config))
+    learner.skipped.check_steps(config.num_steps)
     if config.losses:
         learner.objective = Objective(config.losses, config.cross_entropy_weight, world.device)
     return learner

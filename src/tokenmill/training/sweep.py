@@ -84,8 +84,8 @@ def point(records: Sequence[Mapping[str, Any]]) -> list[float]:
     """
     last = records[-1]
     loss = last["loss"] if last.get("heldout_loss") is None else last["heldout_loss"]
-    has_diverged = None in (loss, last.get("loss", 0.0), last.get("gradient_norm", 0.0)) or not math.isfinite(
-        loss
-    )
+    is_left_out = last.get("num_valid") == 0  # skip_steps may name the last step
+    others = [] if is_left_out else [last.get("loss", 0.0), last.get("gradient_norm", 0.0)]
+    has_diverged = None in (loss, *others) or not math.isfinite(loss)
     rate = last.get("peak_learning_rate") or max(record["learning_rate"] for record in records)
     return [rate, math.inf if has_diverged else loss]

@@ -328,6 +328,8 @@ class _TrainingLoop:
             with self._watch.status.timing("evaluation"):
                 if metrics := self._hook.after(step, self._learner.model):
                     self._tracked.log(metrics, step=step)
+                    tokens = self._learner.model.consumed_tokens
+                    self._watch.status.add_point(step, {**metrics, "consumed_tokens": tokens})
             self._tracked.flush()  # only now, since a tracker takes each step once
         except TaskStopped:
             if step != self._saved_step:

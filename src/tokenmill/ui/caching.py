@@ -48,7 +48,7 @@ class RecentResults:
     """The ``max_count`` results that were used last."""
 
     def __init__(self, max_count: int) -> None:
-        self._max_count = max_count
+        self.max_count = max_count
         self._lock = threading.Lock()
         self._results: OrderedDict[Hashable, tuple[object, Any]] = OrderedDict()
 
@@ -59,6 +59,6 @@ class RecentResults:
         with self._lock:
             self._results[key] = (version, value)
             self._results.move_to_end(key)
-            if len(self._results) > self._max_count:
+            if len(self._results) > self.max_count:
                 self._results.popitem(last=False)
         return value

@@ -5,6 +5,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
+from tokenmill.checkpoint_index import list_steps
 from tokenmill.operations.curves.figures import choose_charts
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.ui.query import Query
@@ -54,8 +55,9 @@ class ChartSource:
         with self._lock:
             if not known or known["is_behind"]:
                 reader = self._reader(training)
+                kept_steps = list_steps(now.folder(training.job).at("progress"))
                 curves = reader.poll(_PARSE_SECONDS)
-                known.update(build_series(curves, options), num_rows=curves.num_rows)
+                known.update(build_series(curves, options, kept_steps), num_rows=curves.num_rows)
                 known.update(is_behind=reader.is_behind, problems=list(reader.problems.values()))
             return dict(known)
 
@@ -63,7 +65,7 @@ class ChartSource:
         now = training.run.now
         folder = now.folder(training.job)
         key = (folder.url, now.record["created"])
-        reader, _ = self._readers.pop(key, None) or (CurveReader(folder), 0.0)
+        reader = self._readers.pop(key)[0] if key in self._readers else CurveReader(folder)
         idle = [other for other, (_, until) in self._readers.items() if until < time.monotonic()]
         while sum(self._readers[other][0].num_bytes for other in idle) > _MAX_IDLE_BYTES:
             del self._readers[idle.pop(0)]

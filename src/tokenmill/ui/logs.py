@@ -36,12 +36,13 @@ def read_log(run: OpenRun, query: Query) -> dict[str, Any]:
         return {"text": "", "offset": offset}
     start, data = _read_end(run.now.folder(job).attempt_files.find_log(record), offset)
     if record["outcome"] == "running":  # its last line may end within a character or a secret
-        data = data[: data.rfind(b"\n") + 1]
-    text = data.decode(errors="replace")
+        data = data[: max(data.rfind(b"\n"), data.rfind(b"\r")) + 1]
+    text = data.decode(errors="replace").replace("\r\n", "\n").replace("\r", "\n")
     if start > offset:
         gap = f"[{start - offset:,} bytes are left out here; `tokenmill logs` prints all]\n"
         text = gap + (text.partition("\n")[2] or text)
-    return {"text": printable(run.redactor.text(text)), "offset": start + len(data)}
+    is_over = record["outcome"] != "running" and offset > 0 and not data
+    return {"text": printable(run.redactor.text(text)), "offset": start + len(data), "is_over": is_over}
 
 
 def _read_end(url: str, offset: int) -> tuple[int, bytes]:

@@ -22,7 +22,9 @@ __all__: list[str] = []
 Value = TypeVar("Value")
 _NUM_STAGES = 20
 """Results that need all records of a job are computed this often while its shards get done."""
-_MAX_RESULTS = 256
+_MAX_RESULTS = 128
+_RESULTS_PER_JOB = 8
+"""A view may use several results of every job, and must not push out its own."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,6 +114,7 @@ class OpenRun:
             check_url(storage.join(self.url, row["folder"]))
         if record["created"] != self._created:  # the folder was deleted, and holds another run now
             self._start_anew(record["created"])
+        self._results.max_count = _MAX_RESULTS + _RESULTS_PER_JOB * len(record["jobs"])
         summary = self._watch.poll()
         jobs = {view.status.name: view for view in self._watch.views}
         return RunSnapshot(record=record, summary=summary, jobs=jobs)

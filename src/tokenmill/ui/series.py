@@ -1,7 +1,8 @@
 """The points of one training for the charts: downsampled within the range that is shown."""
 
 import math
-from dataclasses import dataclass
+from collections.abc import Collection
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -54,8 +55,11 @@ def read_options(query: Query, num_trainings: int) -> SeriesOptions:
     )
 
 
-def build_series(curves: Curves, options: SeriesOptions) -> dict[str, Any]:
-    """Return ``lines`` by metric, ``marks``, and how many steps have no place on the x axis."""
+def build_series(curves: Curves, options: SeriesOptions, kept_steps: Collection[int]) -> dict[str, Any]:
+    """Return ``lines`` by metric, ``marks``, and how many steps have no place on the x axis.
+
+    ``kept_steps`` are the steps whose checkpoints still exist.
+    """
     steps = curves.column("step")
     x = curves.column(AXIS_COLUMNS[options.axis])
     is_placed = np.isfinite(x)
@@ -73,19 +77,27 @@ def build_series(curves: Curves, options: SeriesOptions) -> dict[str, Any]:
     for chart in choose_charts(curves.metrics):
         if chart.is_main or options.has_all_metrics:
             line = _build_line(x, curves.column(chart.metric), steps, options)
+            if chart.metric == "learning_rate":  # it has no noise
+                line.pop("smooth", None)
             if chart.metric in ("loss", "gradient_norm"):
                 line["spikes"] = {
                     name: values[(options.start <= spikes["x"]) & (spikes["x"] <= options.end)]
                     for name, values in (spikes | {"y": curves.spikes(chart.metric)}).items()
                 }
             lines[chart.metric] = line
-    marks = curves.marks()
+    marks = [
+        replace(mark, kind="deleted checkpoint")
+        if mark.kind == "checkpoint" and mark.step not in kept_steps
+        else mark
+        for mark in curves.marks()
+    ]
     places = np.interp([mark.step for mark in marks], steps[is_placed], x[is_placed])
-    placed = [
+    placed: list[dict[str, Any]] = [
         {"kind": mark.kind, "step": mark.step, "x": mark.time - origin if options.axis == "time" else place}
         for mark, place in zip(marks, places, strict=True)
     ]
-    return series | {"lines": lines, "marks": placed}
+    shown = [mark for mark in placed if options.start <= mark["x"] <= options.end]
+    return series | {"lines": lines, "marks": shown}
 
 
 def _build_line(

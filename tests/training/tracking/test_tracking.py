@@ -5,6 +5,7 @@ import os
 import sys
 import threading
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from faults.trackers_peer import read_tensorboard
@@ -81,6 +82,8 @@ def test_every_step_once_after_a_rollback_and_a_crash(recipe, tmp_path, monkeypa
     [train, _] = json.loads((tmp_path / "run/report.json").read_text())["jobs"]
     assert [step for step, _ in train["curves"][0]["lines"]["training"]] == list(range(1, 11))
     assert [step for step, _ in train["curves"][0]["dots"]["rolled back"]] == [7]
+    command("sync", tmp_path / "run")  # it must keep the steps between checkpoint and crash
+    assert [len(each.points) for each in read_tensorboard(tmp_path / "run", "loss")] == [10]
     command("resume", tmp_path / "run")
     stored = check_curves(tmp_path / "run")
     assert all(word in stored.description for word in ("run/train", "my-recipe", "my-tag", "spike_factor"))
@@ -92,6 +95,7 @@ def test_sync_sends_a_run_that_had_no_tracker_once(recipe, tmp_path):
     jobs = run(recipe).jobs
     assert "the run has no tracker" in command("sync", tmp_path / "run", code=1)
     assert run(recipe, trackers=["tensorboard"]).jobs == jobs
+    tokenmill.run(recipe, tmp_path / "run", executor="local", quiet=True)  # it keeps the section
     for _ in range(2):
         assert command("sync", tmp_path / "run").count("up to date") == 2
         check_curves(tmp_path / "run")
@@ -113,9 +117,14 @@ def test_trackers_that_hang_or_raise_stop_no_job_and_are_alerts(recipe, monkeypa
     assert "ZeroDivisionError" in command("sync", done, code=1)
 
 
-def test_an_offline_job_calls_no_client(recipe, monkeypatch):
-    monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace())
-    assert not read_events(run(recipe, trackers=["wandb"], offline=True).path)
+def test_an_offline_job_calls_no_client_and_sync_sends_what_the_server_lacks(recipe, monkeypatch):
+    monkeypatch.setitem(sys.modules, "wandb", wandb := mock.MagicMock())
+    done = run(recipe, trackers=["wandb"], offline=True)
+    assert not wandb.init.called
+    # As the server answers for a run that has the steps up to 9.
+    wandb.init.return_value.configure_mock(offline=False, step=10)
+    command("sync", done)
+    assert [call.kwargs["step"] for call in wandb.init().log.call_args_list] == [10, 11, 12, 12]
 
 
 def test_a_tracker_catches_up_after_a_lost_answer_and_keeps_what_it_cannot_overwrite(monkeypatch):

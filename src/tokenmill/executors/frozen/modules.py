@@ -36,6 +36,8 @@ _DOTTED = re.compile(r"[^\W\d]\w*([.:][^\W\d]\w*)+")
 _FILE_NAME = re.compile(r"[\w.-][\w ./-]{0,200}")
 _READS_FILES = re.compile(rb"__file__|__path__|importlib|pkgutil")
 _INSTALLED = re.compile(r"/(site|dist)-packages/")
+_loaded: dict[str, tuple[object, str]] = {}
+"""A module of this process -> its spec, and the digest that its file had at the first run."""
 
 
 class UserModules:
@@ -68,6 +70,22 @@ class UserModules:
             os.path.relpath(path, os.path.dirname(self.places[top])): self._files[path].digest
             for path, top in reached.items()
         }
+
+    def find_stale(self, jobs: Sequence[Job]) -> list[str]:
+        """Return the loaded modules of some jobs whose files have changed since an earlier call saw them."""
+        reached = self._follow([name for job in jobs for name in _names_of(job)], with_siblings=False)
+        tops = set(reached.values())
+        stale = []
+        for name in [name for name in list(sys.modules) if name.partition(".")[0] in tops]:
+            spec = getattr(sys.modules[name], "__spec__", None)
+            if spec is None or spec.origin not in reached:
+                continue
+            digest = self._files[spec.origin].digest
+            if name not in _loaded or _loaded[name][0] is not spec:  # a reload makes a new spec
+                _loaded[name] = (spec, digest)
+            elif _loaded[name][1] != digest:
+                stale.append(name)
+        return stale
 
     def files(self, jobs: Iterable[Job]) -> dict[str, SourceFile]:
         """Return the files of a snapshot of some jobs, by their absolute paths."""

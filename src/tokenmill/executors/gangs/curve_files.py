@@ -165,6 +165,7 @@ class CurveWriter:
     ) -> None:
         self._job_url = job_url
         self._attempt = attempt
+        self._first_step = first_step
         self._records = list(records)
         self._prefix = ""
         self._pending: list[tuple[RowKind, Mapping[str, Any]]] = []
@@ -205,20 +206,23 @@ class CurveWriter:
     def _follow_earlier_files(self) -> None:
         """Choose names that sort after those of earlier attempts, and add the records that these lack."""
         urls = list_curve_files(self._job_url)
-        last_step = _find_last_step(urls)
-        self._pending[:0] = [(RowKind.STEP, each) for each in self._records if each["step"] > last_step]
+        saved_step = _find_checkpoint(urls, self._first_step)
+        if saved_step < self._first_step:  # the steps since then were made elsewhere, or their rows are lost
+            self._pending[:0] = [(RowKind.STEP, each) for each in self._records if each["step"] > saved_step]
+            if urls:
+                self._pending.insert(0, (RowKind.START, {"step": saved_step}))
         self._records = []
         number = int(urls[-1].rpartition("/")[2].partition("-")[0]) + 1 if urls else 0
         self._prefix = storage.join(self._job_url, "curves", f"{number:05d}-{self._attempt}")
 
 
-def _find_last_step(urls: Sequence[str]) -> float:
-    """Return the step at which the readable files end."""
+def _find_checkpoint(urls: Sequence[str], max_step: int) -> float:
+    """Return the latest step up to ``max_step`` that the readable files have as saved, or as loaded."""
     for url in reversed(urls):
         try:
             rows = read_curve_file(url).rows
         except FormatError:
             continue
-        if len(steps := rows["step"][rows["kind"] != RowKind.CHECKPOINT]):
+        if len(steps := rows["step"][(rows["kind"] != RowKind.STEP) & (rows["step"] <= max_step)]):
             return float(steps[-1])
     return 0.0

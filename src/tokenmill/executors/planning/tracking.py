@@ -1,8 +1,8 @@
 """The section ``tracking`` of a recipe or a site. It is not part of any job's identity."""
 
+import re
 from dataclasses import dataclass
 from typing import Literal
-from urllib.parse import urlsplit
 
 from tokenmill.errors import ConfigError
 
@@ -32,7 +32,7 @@ class TrackingConfig:
     """Jobs write only TensorBoard's files, and ``tokenmill sync`` on a login node sends the rest."""
 
     def __post_init__(self) -> None:
-        if urlsplit(self.mlflow_uri).password:
+        if re.search(r"://[^/]*:[^/]*@", self.mlflow_uri):
             raise ConfigError(
                 "the address has a password, and would be stored in the run folder",
                 where="mlflow_uri",

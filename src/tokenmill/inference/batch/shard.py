@@ -7,7 +7,7 @@ from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field, replace
 
 from tokenmill.data.document import Document
-from tokenmill.data.pipeline import Samples
+from tokenmill.data.pipeline import Samples, pieces_of
 from tokenmill.data.readers import Account, account_of, report_reading
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import InputError
@@ -27,6 +27,7 @@ from tokenmill.inference.batch.rows import (
 
 __all__: list[str] = []
 
+_MAX_COUNTED_BYTES = 32_000_000
 _LOG_SECONDS = 30.0
 
 
@@ -90,6 +91,14 @@ class _Tally:
             task.report.bars("Why rows have no answer", unit="rows", rows=rows, by_value=True)
 
 
+def _count_rows(config: BatchConfig, task: Task) -> int:
+    """Return the rows of the shard that get an answer; 0 if reading them again would hold up the model."""
+    pieces = pieces_of(task, config.reader.input)
+    if sum(piece.end - piece.start for piece in pieces) > _MAX_COUNTED_BYTES:
+        return 0
+    return sum(bool(row.asked) for row in read_rows(config, task, Account()))
+
+
 def _generate(config: BatchConfig, task: Task, answers: Answers) -> _Tally:
     """Answer all rows that no earlier attempt has answered."""
     tally, account = _Tally(), account_of(task, progress="none")
@@ -103,8 +112,9 @@ def _generate(config: BatchConfig, task: Task, answers: Answers) -> _Tally:
             num_answered += 1
             tally.add(request.name, reject_empty(answer))
             if meter.is_due():  # the reader is far ahead of the answers, so its position says little
-                num_rows = num_rows or sum(bool(row.asked) for row in read_rows(config, task, Account()))
-                text = f"{tally.num_known + num_answered:,} of {num_rows:,} rows answered"
+                num_rows = num_rows or _count_rows(config, task)
+                total = f" of {num_rows:,}" if num_rows else ""
+                text = f"{tally.num_known + num_answered:,}{total} rows answered"
                 meter.update(text, num_answered, num_rows - tally.num_known)
             if time.monotonic() - logged_at >= _LOG_SECONDS:
                 task.log.info("%d rows answered", num_answered)

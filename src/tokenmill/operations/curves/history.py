@@ -46,7 +46,10 @@ class Curves:
         self._is_kept_step = self._counts & (self._kinds == RowKind.STEP)
 
     def column(self, name: str) -> NDArray[Any]:
-        """Return an axis or a metric at the steps that count, each once and in order; NaN: not measured."""
+        """Return an axis or a metric at the steps that count, in order; NaN: not measured.
+
+        The scores of an evaluation during the training are a second row of their step.
+        """
         values: NDArray[Any] = self._all_rows(name)[self._is_kept_step]
         return values
 

@@ -50,7 +50,9 @@ def _model_tiles(jobs: Sequence[_Job]) -> list[tuple[str, str]]:
     found.append((f"{training['step']:,}", f"of {units.counted(training['num_steps'], 'step')}{which}"))
     if training["loss"] is not None:
         found.append((f"{training['loss']:.4g}", f"last training loss{which}"))
-    losses = next((each["lines"] for each in training_curves(job) if each["title"] == "Loss"), {})
+    losses: Mapping[str, Any] = next(
+        (each["lines"] for each in training_curves(job) if each["title"] == "Loss"), {}
+    )
     if heldout := losses.get("held out"):
         found.append((f"{heldout[-1][1]:.4g}", f"held-out loss{which}"))
     return found

@@ -125,7 +125,7 @@ def _failure(job: str, failure: Mapping[str, Any]) -> str:
     kind = f"{failure['class']}, " if failure.get("class") else ""
     place = escape(f"{kind}attempt {failure['attempt']}, rank {failure['rank']}, {failure['host']}")
     return (
-        f'<article class="failure"><h3>{escape(job)}, shard {failure["shard"]} <small>{place}</small></h3>'
+        f'<article class="failure"><h3>{escape(job)}, shard {failure["shard"]:d} <small>{place}</small></h3>'
         f"{preformatted(failure['error'])}"
         f"{details('End of its log', preformatted(failure['log_tail']))}</article>"
     )

@@ -273,6 +273,9 @@ def _choose_message(views: Sequence[JobView]) -> str:
     if status is None:
         return ""
     first_line = status.message.partition("\n")[0]
+    training = views[statuses.index(status)].training
+    if training and status.state in ("running", "stopped", "cancelled"):
+        return f"{status.name}: {state_label(status)}, step {training.step:,} of {training.num_steps:,}"
     if not first_line or status.state == "stopped" or (status.state == "running" and status.num_shards != 1):
         return f"{status.name}: {state_label(status)}, {shards_done(status)} shards"
     return f"{status.name}: {first_line}"

@@ -122,7 +122,7 @@ def _as_stored(callback: Callback, state: dict[str, Any], during: str) -> dict[s
             "has state that a checkpoint cannot hold",
             expected="numbers, text, lists and mappings",
             got=str(error),
-            fix="convert a tensor with .item() or .tolist()",
+            fix="convert a tensor with .item() or .tolist(), and a key with str()",
         ) from error
     return stored
 

@@ -7,7 +7,6 @@ from tokenmill.executors.job import Task
 from tokenmill.parallel.collectives import World
 from tokenmill.training.monitoring.heldout import announce_heldout
 from tokenmill.training.monitoring.metrics import format_log_line, model_flops_utilization, peak_memory_bytes
-from tokenmill.training.samples.skipping import SkippedData
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData
 
@@ -67,10 +66,5 @@ class StepLog:
         if self._data.model_changes and self._task.rank == 0:
             self._task.log.warning("%s", self._data.model_changes)
             self._task.report.note(f"Options of the model of {self._task.job.name}", self._data.model_changes)
-        skipped = SkippedData.parse(vars(self._config)).steps
-        if skipped and skipped[-1].start > num_steps and self._task.rank == 0:
-            text = f"skip_steps names step {skipped[-1].start}, but the training has only {num_steps} steps."
-            self._task.log.warning("%s", text)
-            self._task.report.note(f"Warnings of {self._task.job.name}", text)
         if self._task.rank == 0:
             announce_heldout(self._config, self._task, self._data)

@@ -23,7 +23,8 @@ from tokenmill.training.planning.refusal import layout_refusal
 from tokenmill.training.planning.sizing import INPUT as SIZE
 from tokenmill.training.planning.sizing import is_open
 from tokenmill.training.planning.spec import resolve_spec
-from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.training.samples.skipping import SkippedData
+from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
 
 __all__ = ["as_trainer_config", "check_pretraining", "check_training"]
 
@@ -95,6 +96,8 @@ def check_training(
         FormatError: an input is no token shard.
     """
     origins = request.origins
+    if SIZE_INPUT not in origins:  # else the job checks it, once its steps are chosen
+        SkippedData.parse(vars(config)).check_steps(config.num_steps)
     prefix = f"jobs.{request.job}.{key}"
     names = dict.fromkeys((*config.mixture, config.heldout_input))
     # A job that reads documents gets indices, not shards. Their tokenizer is known only from their job.

@@ -108,7 +108,7 @@ class SampleLookup:
             "num_samples": len(batch),
             "checkpoint_step": kept.step if kept else None,
             **_describe_loss([score for each in scores.values() for score in each]),
-            "skip_option": self._format_skip_option(batch),
+            "skip_option": self._format_skip_option(step, batch),
             "samples": [self._describe_sample(stretch, each, scores.get(each.index, ())) for each in samples],
         }
 
@@ -133,15 +133,19 @@ class SampleLookup:
             self._note(f"Step {step} caused a rollback to step {spike.back_to} with {cause}.")
         if all(spike.samples != batch for spike in spikes):
             if batch != counted:
-                self._note(f"Step {step}, as it counts, begins with sample {counted.start} instead.")
+                self._note(f"The training's own step {step} begins with sample {counted.start} instead.")
             elif step > stretch.num_done:
-                self._note(f"Steps after {stretch.num_done} are not recorded as done; these samples are due.")
+                self._note(
+                    f"The last recorded step is {stretch.num_done}, so these samples are only planned."
+                )
         if SkippedData.parse(stretch.start.config).holds(step, batch):
             self._note(f"Step {step} is skipped by skip_steps or skip_samples: its samples are not learned.")
         return batch
 
-    def _format_skip_option(self, batch: range) -> str:
+    def _format_skip_option(self, step: int, batch: range) -> str:
         latest = self._stretches[0]
+        if SkippedData.parse(latest.start.config).holds(step, batch):
+            return ""
         section = "config.trainer" if "trainer" in latest.folder.job.config else "config"
         ranges = format_ranges([*SkippedData.parse(latest.start.config).samples, batch])
         return "--set " + shlex.quote(f"jobs.{self.job}.{section}.skip_samples={ranges}")
@@ -188,9 +192,9 @@ class SampleLookup:
         corpus, tokenizer = self._open(stretch)
         origins = corpus.find_origins(sample.spans)
         if corpus.origins.lacks_tables:
-            self._note("Some documents have no names, since other shards of their merge are not found.")
+            self._note("Some documents lack id and URL, since other shards of their merge are not found.")
         elif not all(origin.source for origin in origins):
-            self._note("Some tokens are from files without provenance, so their documents have no names.")
+            self._note("Some tokens are from files without provenance, so their ids and URLs are unknown.")
         documents = []
         for number, (shard, start, end) in enumerate(sample.spans):
             ids = shard.read(start, end).tolist()
@@ -231,6 +235,11 @@ def _find_training(run_url: str, job: str) -> tuple[str, list[Stretch]]:
             "samples are shown by step for pretraining, not for alignment",
             where=f"job {job}" if job else run_url,
             fix=f"for all examples: tokenmill tokens {shlex.quote(run_url)}",
+        )
+    others = [name for name, folder in folders_of(run_url).items() if job and read_stretches(folder)]
+    if others:
+        raise ConfigError(
+            "this job has begun no pretraining", where="--job", expected=", ".join(others), got=job
         )
     raise InputError(
         "no pretraining has begun",

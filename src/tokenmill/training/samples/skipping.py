@@ -66,6 +66,13 @@ class SkippedData:
             samples=parse_ranges(options.get("skip_samples", ""), where="skip_samples", at_least=0),
         )
 
+    def check_steps(self, num_steps: int) -> None:
+        """Raise ConfigError for a step beyond the last, a typo for which a training would start anew."""
+        if beyond := [each for each in self.steps if each.start > num_steps]:
+            raise ConfigError(
+                "no such step", where="skip_steps", expected=f"1 to {num_steps}", got=format_ranges(beyond)
+            )
+
     def holds(self, step: int, samples: range) -> bool:
         """Return whether a step with these samples is skipped."""
         has_sample = any(each.start < samples.stop and samples.start < each.stop for each in self.samples)

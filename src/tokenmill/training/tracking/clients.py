@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import math
 import re
 import shutil
 import tempfile
@@ -26,14 +27,32 @@ _MAX_MLFLOW_METRICS = 1000
 """In one request, which the server stores in one transaction."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class TrackedStep:
-    """All that is logged at one step."""
+    """All that is logged at one step. It only refers to the job's records, since a history can be long."""
 
     step: int
-    metrics: dict[str, Number] = field(default_factory=dict)
-    samples: list[Mapping[str, Any]] = field(default_factory=list)
+    records: list[Mapping[str, Any]] = field(default_factory=list)
     time: float = field(default_factory=time.time)
+
+    @property
+    def metrics(self) -> dict[str, Number]:
+        """The finite numbers."""
+        numbers = {
+            name: value
+            for record in self.records
+            for name, value in record.items()
+            if name != "step" and isinstance(value, int | float) and math.isfinite(value)
+        }
+        if {"heldout_loss", "usual_heldout_loss"} <= numbers.keys():  # the curve stays on one sample
+            numbers["last_heldout_loss"] = numbers["heldout_loss"]
+            numbers["heldout_loss"] = numbers.pop("usual_heldout_loss")
+        return numbers
+
+    @property
+    def samples(self) -> list[Mapping[str, Any]]:
+        """The generated samples, as rows of a table."""
+        return [row for record in self.records for row in record.get("samples", ())]
 
 
 class TrackerClient(Protocol):

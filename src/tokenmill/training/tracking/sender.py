@@ -76,7 +76,7 @@ class Sender:
             deadline = min(deadline, time.monotonic() + _LAST_TRY_SECONDS)
         while self._thread.is_alive():
             if time.monotonic() >= deadline or self._is_silent_for(_SILENT_SECONDS):
-                self._report("it has not taken all steps in time")
+                self._report("the upload has not finished in time")
                 return
             self._thread.join(0.1)
 

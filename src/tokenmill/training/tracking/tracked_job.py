@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Self
 
+from tokenmill.errors import TokenmillError
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.planning.tracking import TrackerKind
 from tokenmill.training.tracking.clients import CLIENTS, NO_STEP, Ending, TrackedStep
@@ -41,16 +42,8 @@ class TrackedJob:
 
     def log(self, metrics: Mapping[str, Any], *, step: int) -> None:
         """Add to a step its finite numbers, and its ``samples`` if it has some. ``flush`` sends them."""
-        if not self._senders:
-            return
-        pending = self._pending.setdefault(step, TrackedStep(step))
-        pending.samples.extend(metrics.get("samples", ()))
-        for name, value in metrics.items():
-            if name != "step" and isinstance(value, int | float) and math.isfinite(value):
-                pending.metrics[name] = value
-        if "usual_heldout_loss" in pending.metrics:  # a larger sample would put a kink into the curve
-            pending.metrics["last_heldout_loss"] = pending.metrics.pop("heldout_loss", math.nan)
-            pending.metrics["heldout_loss"] = pending.metrics.pop("usual_heldout_loss")
+        if self._senders:
+            self._pending.setdefault(step, TrackedStep(step)).records.append(metrics)
 
     def log_records(self, records: Iterable[Mapping[str, Any]]) -> None:
         """Add records that each have a ``step``, such as those of earlier attempts."""
@@ -101,7 +94,12 @@ def track_job(
     """
     if task.rank:
         return TrackedJob({})
-    target = find_target(task.job_url, task.job.name, _redact(config, task.redact), part=part)
+    try:
+        target = find_target(task.job_url, task.job.name, _redact(config, task.redact), part=part)
+    except (TokenmillError, OSError) as error:
+        text = f"This attempt has no trackers, since their options cannot be read: {error}"
+        task.alert("tracker_outage", text, key=task.attempt)
+        return TrackedJob({})
     kinds = [
         kind
         for kind in (*target.options.trackers, *own)

@@ -7,6 +7,7 @@ const MAX_DOTS = 40;
 const DOUBLE_CLICK_MS = 350;
 const MARKS = {
   checkpoint: { symbol: "triangle-up", colour: "--good", words: "checkpoint of", height: 0.02 },
+  "deleted checkpoint": { symbol: "triangle-up-open", colour: "--wait", words: "deleted checkpoint of", height: 0.02 },
   restart: { symbol: "diamond", colour: "--p1", words: "restart from", height: 0.97, hasLine: true },
   rollback: { symbol: "triangle-left", colour: "--bad", words: "rollback to", height: 0.92, hasLine: true },
   "not finite": { symbol: "square", colour: "--bad", words: "the loss is not finite at", height: 0.97 },
@@ -76,7 +77,7 @@ function lineTraces(training, line, axis, prefix) {
 function markTraces(training, axis, prefix) {
   return Object.entries(MARKS).flatMap(([kind, style]) => {
     const marks = training.marks.filter((mark) => mark.kind === kind);
-    if (!marks.length || (prefix && kind === "checkpoint")) return [];
+    if (!marks.length || (prefix && kind.endsWith("checkpoint"))) return [];
     const color = cssColour(prefix ? `--p${training.colour % NUM_COLOURS}` : style.colour);
     const x = marks.map((mark) => mark.x / axis.unit);
     const common = { yaxis: "y2", showlegend: false };
@@ -96,13 +97,16 @@ function markTraces(training, axis, prefix) {
   });
 }
 
-function buildLayout(address, axis) {
-  const grid = { gridcolor: cssColour("--line"), zeroline: false, exponentformat: "B" };
+function buildLayout(address, axis, isSmall) {
+  const grid = { gridcolor: cssColour("--line"), zeroline: false, exponentformat: "B", minorloglabels: "complete", nticks: 6 };
   const ends = ["from", "to"].map((name) => address.get(name) / axis.unit);
   const isZoomed = address.has("from") && address.has("to");
   // A range from a linear axis may begin below zero.
   const range = axis.isLog ? ends.map((end) => Math.log10(end > 0 ? end : ends[1] / 1000)) : ends;
+  const step = axis.title === "step" && Number(address.get("step"));
+  const line = { color: cssColour("--live"), width: 5 };
   return {
+    shapes: step ? [{ type: "line", x0: step, x1: step, y0: 0, y1: 1, yref: "paper", line, opacity: 0.25 }] : [],
     margin: { l: 52, r: 8, t: 22, b: 36 },
     paper_bgcolor: cssColour("--card"),
     plot_bgcolor: cssColour("--card"),
@@ -111,7 +115,7 @@ function buildLayout(address, axis) {
     hoverdistance: 30,
     legend: { orientation: "h", x: 0, y: 1, yanchor: "bottom", itemclick: false, itemdoubleclick: false },
     xaxis: { ...grid, title: { text: axis.title, standoff: 4 }, type: axis.isLog ? "log" : "linear", ...(isZoomed && { range }) },
-    yaxis: { ...grid, type: address.get("logy") === "1" ? "log" : "linear", fixedrange: true, minorloglabels: "complete" },
+    yaxis: { ...grid, type: address.get("logy") === "1" ? "log" : "linear", fixedrange: true, exponentformat: isSmall ? "e" : "B" },
     yaxis2: { overlaying: "y", range: [0, 1], visible: false, fixedrange: true },
   };
 }
@@ -168,9 +172,13 @@ async function drawChart(figure, trainings, address) {
     const marked = isFirst ? training : { ...training, marks: training.marks.filter((mark) => MARKS[mark.kind].hasLine) };
     return [...lineTraces(training, line, plot.axis, prefix), ...markTraces(marked, plot.axis, prefix)];
   });
+  // An invisible point at each end of the training gives all charts the same range.
+  const ends = trainings.flatMap((each) => [0, -1].map((n) => each.lines.loss?.x.at(n) / plot.axis.unit));
+  if (!isFirst) traces.push({ x: ends, y: ends.map(() => 0), yaxis: "y2", mode: "none", hoverinfo: "skip" });
   const named = new Map(traces.filter((trace) => trace.name).map((trace) => [trace.name, trace]));
   named.forEach((trace) => (trace.showlegend = true));
-  await Plotly.react(plot, traces, { ...buildLayout(address, plot.axis), showlegend: isFirst }, CONFIG);
+  const isSmall = traces[0].y.every((y) => y < 1); // 5e-4 is more usual than 500µ
+  await Plotly.react(plot, traces, { ...buildLayout(address, plot.axis, isSmall), showlegend: isFirst }, CONFIG);
   if (!drawnPlots.has(plot)) listen(plot);
   drawnPlots.add(plot);
 }

@@ -45,8 +45,9 @@ function showControls(address) {
 }
 
 async function updateLog(log, signal) {
-  const { text, offset } = await ask("log", `${log.dataset.query}&offset=${log.nextOffset ?? 0}`, signal);
+  const { text, offset, is_over } = await ask("log", `${log.dataset.query}&offset=${log.nextOffset ?? 0}`, signal);
   log.nextOffset = offset;
+  log.isOver = is_over;
   if (!text) return;
   const isAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 30;
   log.append(text);
@@ -86,7 +87,7 @@ async function update(address, signal, tags) {
     showControls(address);
   }
   const [log, samples, charts] = ["log", "samples", "charts"].map((id) => view.querySelector(`#${id}`));
-  if (log) await updateLog(log, signal);
+  if (log && !log.isOver) await updateLog(log, signal);
   if (!charts) return false;
   updateSamples(samples, address);
   return updateCharts(charts, address, signal, tags);

@@ -79,7 +79,7 @@ def _legend(choice: TrainingChoice, query: Query) -> Html:
 
 def _progress(training: ShownTraining) -> Html:
     view = training.run.now.jobs[training.job]
-    failure = tag("pre.problem", view.status.message) if view.status.state == "failed" else ""
+    failure = tag("pre.problem", view.status.message) if view.status.state in ("failed", "stopped") else ""
     if view.training is None:
         return join(failure)
     values = asdict(view.training)

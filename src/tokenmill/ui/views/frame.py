@@ -45,10 +45,7 @@ def render_view(catalog: RunCatalog, query: Query) -> dict[str, Any]:
     addresses = {name.title(): query.only("run").address(view=name) for name in names}
     tabs = choices(addresses, "Scores" if view == "items" else view.title(), "tabs")
     body = _OF_ANY_RUNS[view](runs, query) if view in _OF_ANY_RUNS else _OF_ONE_RUN[view](run, query)
-    parts: list[str] = [heading, tabs, *body]
-    for each in runs:
-        parts = [each.redactor.text(part) for part in parts]
-    return {"title": f"{title}: {view}", "parts": parts}
+    return {"title": f"{title}: {view}", "parts": [heading, tabs, *body]}
 
 
 def _run_heading(run: OpenRun) -> Html:

@@ -114,7 +114,7 @@ def _normalisation(entry: Mapping[str, Any]) -> str:
 def _verdict(record: Mapping[str, Any], entry: Mapping[str, Any]) -> str:
     """Return "right" or "wrong" by the task's primary metric; empty if its value is neither 1 nor 0."""
     if record["kind"] == "choice":
-        score = correct(choice_scores(record), _normalisation(entry))
+        score = correct(choice_scores(dict(record)), _normalisation(entry))
     else:
         score = record.get("scores", {}).get(entry.get("metric") or next(iter(entry["metrics"]), ""))
     return {1.0: "right", 0.0: "wrong"}.get(score, "")
@@ -129,14 +129,16 @@ def _render_item(record: Mapping[str, Any], entry: Mapping[str, Any]) -> Html:
             "article.item", heading, note(f"{record['num_tokens']:,} tokens, {bits:.3f} bits per byte")
         )
     prompt = str(record["prompt"])
-    beginning = tag("details", tag("summary", "Its beginning"), tag("blockquote", prompt[:-_MAX_PROMPT]))
+    beginning = tag(
+        "details", tag("summary", "The beginning of the prompt"), tag("blockquote", prompt[:-_MAX_PROMPT])
+    )
     answers = _choices(record, _normalisation(entry)) if record["kind"] == "choice" else _answers(record)
     quoted = join(beginning if len(prompt) > _MAX_PROMPT else "", tag("blockquote", prompt[-_MAX_PROMPT:]))
     return tag("article.item", heading, quoted, answers)
 
 
 def _choices(record: Mapping[str, Any], normalisation: str) -> Html:
-    scores = choice_scores(record)
+    scores = choice_scores(dict(record))
     values = scores.normalised(normalisation)
     chosen = values.index(max(values)) if values[1:] or scores.is_greedy else None
     rows = []

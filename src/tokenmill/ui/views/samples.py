@@ -67,7 +67,9 @@ def render_samples(catalog: RunCatalog, query: Query, allowed_modules: Sequence[
         *map(note, found["notes"]),
         *map(_render_sample, batch["samples"][start : start + _PAGE_SIZE]),
         tag("nav.pages", *pages),
-        note("To train without this batch: ", tag("code", batch["skip_option"])),
+        note("To train without this batch: ", tag("code", batch["skip_option"]))
+        if batch["skip_option"]
+        else "",
         note("In a terminal: ", tag("code", shlex.join(["tokenmill", *words]))),
     )
 
