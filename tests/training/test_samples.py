@@ -18,6 +18,7 @@ from typer.testing import CliRunner
 
 from tokenmill import cli
 from tokenmill.executors.run_state import folders_of
+from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.training.learner import Learner
 from tokenmill.training.parallel_model import ParallelModel
 
@@ -216,6 +217,14 @@ def test_a_training_continues_before_the_skipped_steps_as_if_it_had_always_skipp
     training.run("skip_steps=4-5,8")
     assert [each["rows"] for each in training.passes[8:]] == [whole[2], whole[5], whole[6]]
     assert training.check("--loss")["steps"][2]["checkpoint_step"] == 2
+    curves = CurveReader(folders_of(str(training.run_dir))["train"]).poll()
+    assert curves.column("step")[np.isfinite(curves.column("loss") + curves.column("time"))].tolist() == [
+        1,
+        2,
+        3,
+        6,
+        7,
+    ]
     weights = "progress/step-000008/shard-00000.safetensors"
     continued = (training.job("train") / weights).read_bytes()
     training.run_dir = training.folder / "anew"

@@ -106,7 +106,7 @@ def test_no_view_changes_a_folder(copy):
 def test_a_sweep_shows_its_members_side_by_side(runs):
     with serving(runs) as get:
         assert len(get("charts", run="team/sweep").json()["trainings"]) == 2
-        assert "peak_learning_rate 0.01 0.001 Scores" in words(get("view", run="team/sweep"))
+        assert words(get("view", run="team/sweep")).endswith("peak_learning_rate 0.01 0.001")
         assert re.search(r"first .*<img", words(get("view", sort="loss")))
         assert re.search(r"<img.* first ", words(get("view", sort="-loss")))
 

@@ -50,6 +50,7 @@ from tokenmill.training.monitoring.metrics import (
 )
 from tokenmill.training.monitoring.profiler import StepProfiler
 from tokenmill.training.monitoring.records import measure_heldout, step_fields
+from tokenmill.training.monitoring.status import inherit_curves
 from tokenmill.training.monitoring.step_log import StepLog
 from tokenmill.training.monitoring.watch import Watch
 from tokenmill.training.optimization.update import CURRENT_RULES
@@ -440,6 +441,7 @@ class _TrainingLoop:
         state = self._checkpointer.branch(checkpoint.open_folder(previous.url), self._learner.held())
         if self._world.everyone.rank == 0:
             self._checkpointer.metrics = read_metrics(previous.url.rpartition("/")[0], last_step=state.step)
+            inherit_curves(self._task, previous.url)
         before = state.extra["config"]
         if before["batch_size"] != self._config.batch_size:
             begun = {"begun_after": {"step": state.step, "consumed_tokens": state.consumed_tokens}}

@@ -33,6 +33,7 @@ __all__ = [
     "CurveRows",
     "CurveWriter",
     "RowKind",
+    "copy_curve_files",
     "list_curve_files",
     "read_curve_file",
     "rows_of_records",
@@ -118,6 +119,14 @@ def list_curve_files(job_url: str) -> list[str]:
     return [storage.join(folder, name) for name in storage.list_names(folder) if name.endswith(".rows")]
 
 
+def copy_curve_files(source_url: str, job_url: str) -> None:
+    """Give a job the curves of the one that it continues, as far as it lacks them."""
+    own = set(list_curve_files(job_url))
+    for url in list_curve_files(source_url):
+        if (copy := storage.join(job_url, "curves", url.rpartition("/")[2])) not in own:
+            storage.write_atomic(copy, storage.read_bytes(url), durable=False)
+
+
 def read_curve_file(url: str, known: CurveRows | None = None) -> CurveRows:
     """Return the rows of a file; those that are ``known`` from an earlier call are not read again.
 
@@ -156,8 +165,8 @@ class CurveWriter:
         job_url: the job's folder.
         attempt: the attempt's name.
         first_step: steps that are done when it begins.
-        records: the logged steps so far. They fill in what the files lack: the steps of a training that this
-            one continues, or of a release that wrote no curves.
+        records: the logged steps so far. They fill in what the files lack: the steps of a lost file, or
+            of a release that wrote no curves.
     """
 
     def __init__(

@@ -54,13 +54,15 @@ def _model_tiles(jobs: Sequence[_Job]) -> list[tuple[str, str]]:
         (each["lines"] for each in training_curves(job) if each["title"] == "Loss"), {}
     )
     if heldout := losses.get("held out"):
-        found.append((f"{heldout[-1][1]:.4g}", f"held-out loss{which}"))
+        found.append((f"{heldout[-1][1]:.4g}", f"end of the held-out curve{which}"))
     return found
 
 
 def _data_tiles(jobs: Sequence[_Job], funnel: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:
     """Return the documents and tokens at the end of the data jobs; each names its job, as data may branch."""
-    found = [(f"{round(row['documents']):,}", f"documents from {row['name']}") for row in funnel[-1:]]
+    found = [
+        (f"{round(row['documents']):,}", f"documents after the job {row['name']}") for row in funnel[-1:]
+    ]
     tokenized = [job for job in jobs if {"train_documents", "train_tokens"} <= job["counters"].keys()]
     if tokenized and not any(job.get("training") for job in jobs):
         job = tokenized[-1]

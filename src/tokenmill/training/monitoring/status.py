@@ -11,7 +11,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, step_folder
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.gangs.curve_files import CurveWriter, RowKind
+from tokenmill.executors.gangs.curve_files import CurveWriter, RowKind, copy_curve_files
 from tokenmill.executors.job import Task
 from tokenmill.executors.training_status import TrainingStatus, read_training_statuses, write_training_status
 from tokenmill.telemetry import STATUS_SECONDS, Throttle
@@ -20,6 +20,14 @@ from tokenmill.training.monitoring.metrics import finite
 __all__ = ["StatusWriter"]
 
 _SPEED_STEPS = 20
+
+
+def inherit_curves(task: Task, checkpoint_url: str) -> None:
+    """Take over the curves of the job that has written a checkpoint; a failure is only logged."""
+    try:
+        copy_curve_files(checkpoint_url.rpartition("/progress/")[0], task.job_url)
+    except (TokenmillError, OSError) as error:
+        task.log.warning("of the earlier training the curves have only the logged steps: %s", error)
 
 
 class StatusWriter:

@@ -36,7 +36,7 @@ def render(runs: Sequence[OpenRun], query: Query) -> list[Html]:
             tag("div", id="samples"),
         ]
     if len(runs) > 1 or len(choice.trainings) > 1:
-        parts += [render_differences(runs, choice.trainings), render_score_table(runs)]
+        parts += [render_score_table(runs), render_differences(runs, choice.trainings)]
     return parts
 
 

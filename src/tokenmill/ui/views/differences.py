@@ -27,14 +27,16 @@ def render_differences(runs: Sequence[OpenRun], trainings: Sequence[ShownTrainin
         if all(each.run is not run for each in trainings):
             columns[run.name] = _read_options(run, run.now.jobs)
     rows = []
-    for group in dict.fromkeys(group for column in columns.values() for group in column):
+    for group in dict.fromkeys(group for column in columns.values() for group in reversed(column)):
         options = [column.get(group) for column in columns.values()]
         present = [each for each in options if each is not None]
         if len(present) < len(options):
             rows.append([group, *("no such job" if each is None else "present" for each in options)])
+        is_same_entry = len({each.get("entry") for each in present}) == 1  # else all options would differ
+        keys = sorted({key for each in present for key in each}) if is_same_entry else ["entry"]
         rows += [
             [f"{group}.{key}", *("" if each is None else each.get(key, "not set") for each in options)]
-            for key in sorted({key for each in present for key in each})
+            for key in keys
             if len({each.get(key) for each in present}) > 1
         ]
     cells = ([tag("code", key), *map(_cell, values)] for key, *values in rows)

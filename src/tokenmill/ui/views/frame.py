@@ -37,7 +37,7 @@ def render_view(catalog: RunCatalog, query: Query) -> dict[str, Any]:
         title = f"{len(runs)} runs"
         heading = _comparison_heading(title, runs)
     else:
-        first = "curves" if any(has_curves(run, job) for job in run.now.jobs) else "jobs"
+        first = _choose_first_view(run)
         view = query.choice("view", dict.fromkeys([first, *_OF_ANY_RUNS, *_OF_ONE_RUN]))
         title = run.name
         heading = _run_heading(run)
@@ -46,6 +46,16 @@ def render_view(catalog: RunCatalog, query: Query) -> dict[str, Any]:
     tabs = choices(addresses, "Scores" if view == "items" else view.title(), "tabs")
     body = _OF_ANY_RUNS[view](runs, query) if view in _OF_ANY_RUNS else _OF_ONE_RUN[view](run, query)
     return {"title": f"{title}: {view}", "parts": [heading, tabs, *body]}
+
+
+def _choose_first_view(run: OpenRun) -> str:
+    now = run.now
+    if any(has_curves(run, job) for job in now.jobs):
+        return "curves"
+    is_evaluation = any(
+        job["entry"].startswith("tokenmill.evaluation.") for job in now.record["recipe"]["jobs"]
+    )
+    return "scores" if is_evaluation and now.summary.state == "complete" else "jobs"
 
 
 def _run_heading(run: OpenRun) -> Html:

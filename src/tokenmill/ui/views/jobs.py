@@ -60,12 +60,15 @@ def _job_table(views: Sequence[JobView], query: Query) -> Html:
             _progress(view),
             rate_label(view),
             tasks_label(view),
-            view.words[:_MAX_MESSAGE]
-            or ", ".join(f"{name} {units.si(n)}" for name, n in view.counters.items()),
+            _shorten(view.words) or ", ".join(f"{name} {units.si(n)}" for name, n in view.counters.items()),
         ]
         for view in views
     ]
     return tag("section", table(["job", "state", "progress", "ETA", "tasks", ""], rows, "jobs"))
+
+
+def _shorten(text: str) -> str:
+    return text if len(text) <= _MAX_MESSAGE else f"{text[:_MAX_MESSAGE]} …"
 
 
 def _progress(view: JobView) -> Html:
@@ -166,7 +169,7 @@ def attempt_table(records: Sequence[Mapping[str, Any]], job: str, query: Query) 
 
 def _attempt_cells(record: Mapping[str, Any], job: str, query: Query) -> list[object]:
     seconds = "" if record["seconds"] is None else units.duration(record["seconds"])
-    error = (record["error"] or "")[:_MAX_MESSAGE]
+    error = _shorten(record["error"] or "")
     return [record["host"], seconds, link(record["attempt"], log_address(record, job, query)), error]
 
 
