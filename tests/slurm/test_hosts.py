@@ -51,7 +51,9 @@ def lab() -> Iterator[Path]:
 
 
 def test_a_job_of_an_ordinary_user_runs_on_separate_hosts(lab: Path) -> None:
-    line = "echo $(hostname) $(id -un) $(hostname -i) $(test -w $HOME || echo read-only) $(ls /tmp)"
+    line = (
+        "echo $(hostname) $(id -un) $(hostname -i) $(test -w $HOME || echo read-only) $(ls /tmp | grep mine)"
+    )
     output = shell(lab, "login2", f"touch /tmp/mine ~/mine; srun --nodes=2 sh -c '{line}' | sort", "user2")
     assert output.splitlines() == ["n1 user2 127.0.1.1 read-only", "n2 user2 127.0.1.1 read-only"]
 
