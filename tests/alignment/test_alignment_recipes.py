@@ -47,6 +47,7 @@ def test_all_methods_end_in_a_table(tmp_path):
     assert all(row["seconds"] > 0 and row["kl"] for row in rows[1:])
 
 
+@pytest.mark.slow
 def test_an_array_samples_for_the_trainer(tmp_path):
     run = [
         *small_recipe("rlhf", tmp_path, "policy"),

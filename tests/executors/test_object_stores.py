@@ -27,6 +27,7 @@ def only(recipe: Recipe, *names: str) -> Recipe:
     return dataclasses.replace(recipe, jobs=tuple(job for job in recipe.jobs if job.name in names))
 
 
+@pytest.mark.slow
 def test_a_run_amid_faults_gives_the_same_bytes(
     s3_proxy: Any, s3_url: str, text_folder: Path, tmp_path: Path
 ) -> None:

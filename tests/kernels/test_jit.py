@@ -27,6 +27,7 @@ for start in (lambda: rms_norm_triton(inputs, weight, 0.0), lambda: flash_attent
 """
 
 
+@pytest.mark.slow
 def test_without_triton_all_but_its_kernels_works() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -37,6 +37,7 @@ def say(folder: Path) -> str:
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout.strip()
 
 
+@pytest.mark.slow
 def test_a_change_of_a_called_kernel_is_seen(tmp_path: Path) -> None:
     (tmp_path / "outer.py").write_text(CALLER)
     (tmp_path / "inner.py").write_text(KERNELS.format(added=1))

@@ -64,6 +64,7 @@ def finished(name, tmp_path, *values):
     return report
 
 
+@pytest.mark.slow
 def test_stack_v2_runs(tmp_path):
     chance = random.Random(0)
     rows = []

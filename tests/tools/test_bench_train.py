@@ -56,6 +56,7 @@ def test_the_faster_way_is_held_to_the_wanted_rate(model: ModuleType) -> None:
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="a GPU")
+@pytest.mark.slow
 def test_without_a_gpu_it_says_so() -> None:
     command = [sys.executable, str(BENCH / "train"), "--gpu"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -24,6 +24,7 @@ def test_beyond():
 """
 
 
+@pytest.mark.slow
 def test_every_kind_of_comparison_is_recorded(tmp_path: Path) -> None:
     (tmp_path / "test_a.py").write_text(TESTS)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "margins_plugin", "--margins=found.jsonl"]

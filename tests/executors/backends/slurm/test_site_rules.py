@@ -140,6 +140,7 @@ def test_an_allocation_without_a_number_of_tasks(monkeypatch):
     assert allocated_tasks() == 7
 
 
+@pytest.mark.slow
 def test_the_driver_continues_beside_a_full_queue_and_obstacles(fake_slurm, tmp_path, monkeypatch):
     """Jobs are held at their first submission; that of ``never`` can never start."""
     fake_slurm.fail("sbatch", "sbatch: error: AssocMaxSubmitJobLimit", times=5)
