@@ -29,8 +29,6 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
-import orjson
-import zstandard
 from numpy.typing import NDArray
 
 from tokenmill.errors import FormatError
@@ -100,7 +98,13 @@ class OriginTable:
 
     def read_block(self, start: int, end: int) -> dict[str, Any]:
         """Return the content of a block."""
-        return dict(orjson.loads(zstandard.decompress(self.view(start, end).tobytes())))
+        import orjson  # a training opens shards without these two packages
+        import zstandard
+
+        try:
+            return dict(orjson.loads(zstandard.decompress(self.view(start, end).tobytes())))
+        except zstandard.ZstdError as error:
+            raise _damaged(self.url, str(error)) from error
 
 
 def read_tables(url: str, view: View, start: int, end: int) -> list[OriginTable]:
@@ -135,6 +139,8 @@ class ProvenanceWriter:
     """
 
     def __init__(self, sources: Mapping[int, str] | None = None, copied: Iterable[OriginTable] = ()) -> None:
+        import zstandard
+
         self._sources = sources or {}
         self._copied = copied
         self._compressor = zstandard.ZstdCompressor(level=1, write_checksum=True)
@@ -180,6 +186,8 @@ class ProvenanceWriter:
         yield b"".join(entries) + len(entries).to_bytes(_COUNT_BYTES, "little")
 
     def _flush_documents(self) -> None:
+        import orjson
+
         runs = itertools.groupby(self._files[:_BLOCK_ROWS])
         sources = [(_without_surrogates(self._sources[file]), len(list(run))) for file, run in runs]
         columns = {"ids": self._ids[:_BLOCK_ROWS], "urls": self._urls[:_BLOCK_ROWS]}
@@ -192,6 +200,8 @@ class ProvenanceWriter:
         del self._ids[:_BLOCK_ROWS], self._urls[:_BLOCK_ROWS], self._files[:_BLOCK_ROWS]
 
     def _flush_chunks(self) -> None:
+        import orjson
+
         data = orjson.dumps({"chunks": list(map(tuple, self._chunks))})
         self._add_block(data, sum(chunk.last - chunk.first for chunk in self._chunks))
         self._chunks = []
@@ -242,7 +252,7 @@ class OriginFinder:
                     (source, _), _ = _find_run(block["sources"], row, operator.itemgetter(1))
                     return DocumentOrigin(id=block["ids"][row], source=source, url=block["urls"][row])
                 digest, document = _find_in_input(block["chunks"], row)
-            except (zstandard.ZstdError, ValueError, LookupError, TypeError) as error:
+            except (ValueError, LookupError, TypeError) as error:
                 raise _damaged(table.url, str(error)) from error
             with self._lock:
                 table = self._find_table(digest) if digest else None

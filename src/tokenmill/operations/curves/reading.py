@@ -11,8 +11,6 @@ import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-import orjson
-
 from tokenmill import storage
 from tokenmill.errors import FormatError
 from tokenmill.executors.gangs.curve_files import (
@@ -120,6 +118,8 @@ class CurveReader:
                     yield rows_of_records([record for record in records if isinstance(record, dict)])
 
     def _parse_line(self, line: bytes, url: str) -> object:
+        import orjson  # the training package imports this module without it
+
         try:
             return orjson.loads(line)
         except orjson.JSONDecodeError:
