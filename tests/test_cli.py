@@ -287,6 +287,8 @@ def test_debug_shows_the_traceback_and_unexpected_errors_say_so(world, monkeypat
     assert "Traceback" in shown
     assert shown.count("no run in this folder") == 1 + shown.count('"no run in this folder"')  # of the source
     monkeypatch.setattr(cli.status, "Watcher", lambda run_dir: 1 / 0)
+    Path("run ü").mkdir()
+    Path("run ü/run.json").touch()
     result = invoke("status", "run ü")
     assert result.exit_code == 1
     assert "error: ZeroDivisionError" in result.stderr

@@ -111,7 +111,8 @@ def test_nothing_is_left_of_a_failed_attempt(
     with pytest.raises(InputError, match="not found"):
         run(PipelineConfig(), task)
     assert task.outputs == []
-    assert not [path for path in Path(task.job_url).rglob("*") if path.is_file()]
+    left = {path.name for path in Path(task.job_url).rglob("*") if path.is_file()}
+    assert left <= {"now.json"}  # the progress message belongs to the job
 
 
 def test_which_input_is_read(documents_file: Path, whole: Whole, make_task: Callable[..., Task]) -> None:

@@ -296,7 +296,7 @@ def test_the_log_and_the_results_name_device_and_dtype(
     task = trained_model.task(tmp_path, items=items)
     with caplog.at_level("INFO", logger=task.log.name):
         run(EvaluateConfig(engine=EngineConfig(device="cpu")), task)
-    assert caplog.messages[0] == "device cpu, dtype float32"
+    assert caplog.messages[:2] == ["loading the questions and the model", "device cpu, dtype float32"]
     results = json.loads(read(task, "results/results.json"))
     assert (results["device"], results["config"]["engine"]["dtype"]) == ("cpu", "float32")
 

@@ -126,7 +126,7 @@ def test_what_to_do_next(tmp_path, capsys):
 
 
 def test_the_page_has_the_tables_of_a_training_among_its_results():
-    jobs = copy.deepcopy(REPORT["jobs"])
+    jobs = [{"counters": {}, **job} for job in copy.deepcopy(REPORT["jobs"])]
     titles = ["Held-out loss before and after", "Options of the model of train", "Details"]
     train = next(job for job in jobs if job["name"] == "train")
     train["figures"] += [{"kind": "table", "title": each, "columns": ["a"], "rows": [[1]]} for each in titles]

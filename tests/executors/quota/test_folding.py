@@ -103,7 +103,8 @@ def test_commands_show_the_same_after_gc_has_folded(mill: Callable[..., str]) ->
     mill("run", "--set", "jobs.first.sharding.target_bytes=400")
     before = shown()
     mill("gc", "run")
-    assert len(own_files(folders_of("run")["first"])) <= 8
+    folder = folders_of("run")["first"]
+    assert len(set(own_files(folder)) - {folder.at("now.json")}) <= 8  # beside the last progress message
     assert shown() == before
     mill("resume", "run")
     assert shown() == before
