@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import torch
 import typer
 
-from tokenmill.api.options import Output
+from tokenmill.api.options import AllowModulesOption, Output
 from tokenmill.api.used_weights import print_origin
 from tokenmill.executors.inputs.weights_origin import find_origin
 from tokenmill.inference.api.sampling_defaults import SamplingDefaults
@@ -83,14 +83,7 @@ class ModelLoadOptions:
             help="Accept every Medusa draft token that is likely enough. Not lossless: outputs change.",
         ),
     ] = False
-    allow_modules: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--allow-module",
-            metavar="MODULE",
-            help="Import this module if the checkpoint names a custom layer in it. Repeatable.",
-        ),
-    ] = None
+    allow_modules: AllowModulesOption = None
 
     def load_draft(self, model: LoadedModel) -> Draft | None:
         """The draft for a model, if there is one."""

@@ -18,6 +18,14 @@ DetachOption = Annotated[
         "--detach", help="Submit to SLURM and return; a small job behind the queued ones continues the run."
     ),
 ]
+AllowModulesOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--allow-module",
+        metavar="MODULE",
+        help="Import this module if the checkpoint names a custom layer in it. Repeatable.",
+    ),
+]
 ControllerOption = Annotated[
     str,
     typer.Option(

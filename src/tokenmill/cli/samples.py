@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill.allowed_code import allow_imports
+from tokenmill.api.options import AllowModulesOption
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.tokens import load_named_tokenizer
 from tokenmill.errors import ConfigError
@@ -57,14 +58,7 @@ class SamplesOptions:
     end_token: Annotated[
         str, typer.Option("--end-token", metavar="TOKEN", help="Its token that ends a document.")
     ] = END_TOKEN
-    allow_modules: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--allow-module",
-            metavar="MODULE",
-            help="Import this module if the checkpoint names a custom layer in it. Repeatable.",
-        ),
-    ] = None
+    allow_modules: AllowModulesOption = None
     within: Annotated[
         list[str] | None,
         typer.Option(

@@ -123,7 +123,7 @@ class TokenStream:
 
 
 def label_mask(shard: TokenSource, start: int, end: int) -> NDArray[np.bool_]:
-    """Whether each id of a shard in [start, end) counts as a label."""
+    """True for each id of a shard in [start, end) that counts as a label."""
     mask = shard.counted(start, end)
     return np.ones(end - start, bool) if mask is None else mask
 

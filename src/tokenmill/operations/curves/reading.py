@@ -4,7 +4,6 @@ A training of an earlier release has no curve files. Its curves come from its lo
 or the parts of that file which its checkpoints have.
 """
 
-import contextlib
 import json
 import math
 import time
@@ -114,16 +113,17 @@ class CurveReader:
         for url in urls:
             with storage.open_input(url) as file:
                 while data := file.read(_BLOCK_BYTES) + file.readline():
-                    records = (self._parse_line(line, url) for line in data.split(b"\n") if line.strip())
+                    records = self._parse_lines(data, url)
                     yield rows_of_records([record for record in records if isinstance(record, dict)])
 
-    def _parse_line(self, line: bytes, url: str) -> object:
+    def _parse_lines(self, data: bytes, url: str) -> Iterator[object]:
         import orjson  # the training package imports this module without it
 
-        try:
-            return orjson.loads(line)
-        except orjson.JSONDecodeError:
-            with contextlib.suppress(ValueError):  # Python writes NaN, which orjson refuses
-                return json.loads(line)
-            self.problems[url] = f"The curves lack steps, since some lines are not JSON: {url}"
-            return None
+        for line in filter(bytes.strip, data.split(b"\n")):
+            try:
+                yield orjson.loads(line)
+            except orjson.JSONDecodeError:
+                try:
+                    yield json.loads(line)  # Python writes NaN, which orjson refuses
+                except ValueError:
+                    self.problems[url] = f"The curves lack steps, since some lines are not JSON: {url}"

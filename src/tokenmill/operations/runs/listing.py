@@ -64,7 +64,7 @@ class RunSummary:
     left_seconds: float | None = None
     """Remaining time; None unless the run is running and a job has an estimate."""
     is_lower_bound: bool = False
-    """Whether that time leaves out jobs without an estimate."""
+    """True if that time leaves out jobs without an estimate."""
     loss: float | None = None
     """Last loss of the last training that has begun."""
     core_hours: float = 0.0
@@ -73,7 +73,7 @@ class RunSummary:
     problem: str = ""
     """The reason why the run cannot be read; else empty."""
     is_active: bool = False
-    """Whether a driver, a task or a queued job will still change it."""
+    """True if a driver, a task or a queued job will still change it."""
 
 
 def find_runs(folders: Sequence[str], on_error: Callable[[str], None] = _log.warning) -> list[str]:

@@ -22,7 +22,7 @@ class RunEta:
 
     @property
     def is_lower_bound(self) -> bool:
-        """Whether the time leaves out some jobs."""
+        """True if the time leaves out some jobs."""
         return self.left_seconds is not None and bool(self.unknown)
 
     @property

@@ -97,7 +97,7 @@ class Stretch:
 
     @property
     def is_undone(self) -> bool:
-        """Whether a rollback has returned to a checkpoint that the folder had before this start."""
+        """True if a rollback has returned to a checkpoint that the folder had before this start."""
         marks = [mark for mark in self._curves.marks() if mark.kind == "rollback"]
         return any(mark.time > self.start.time and mark.step < self.start.step for mark in marks)
 

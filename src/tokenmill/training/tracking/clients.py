@@ -61,7 +61,7 @@ class TrackerClient(Protocol):
     last_step: int
     """The last step that the tracker had when the run was opened."""
     can_rewind: bool
-    """Whether opening the run removes the steps after the one that is to be kept."""
+    """True if opening the run removes the steps after the one that is to be kept."""
 
     def send(self, steps: Sequence[TrackedStep]) -> None:
         """Append steps."""

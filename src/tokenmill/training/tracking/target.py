@@ -31,7 +31,7 @@ class TrackerTarget:
     folder: str
     """A URL in the job's folder, for the files of clients."""
     may_rewind: bool = True
-    """Whether later steps than those that are sent will be repeated, and so are to be removed."""
+    """True if later steps than those that are sent will be repeated, and so are to be removed."""
 
 
 def own_trackers(job: Job) -> list[TrackerKind]:
