@@ -12,8 +12,9 @@ from pathlib import Path
 
 from lib.program import ROOT, TOOLS
 
-__all__ = ["environment", "obstacle"]
+__all__ = ["FOLDER", "environment", "obstacle"]
 
+FOLDER = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "tokenmill/null-gpu")
 NEEDED_BYTES = 9e9
 """The build takes 5 GB, and its downloads nearly as much again while they are unpacked."""
 _STUB = Path(__file__).with_name("stub.c")

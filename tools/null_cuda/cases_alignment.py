@@ -42,7 +42,7 @@ from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.files import load_tokenizer
 
-__all__ = ["numbered"]
+__all__ = ["load", "numbered", "run_steps"]
 
 _MODELS = {"LLAMA_8B": preset("llama-8b", 128_256), "LLAMA_70B": preset("llama-70b", 128_256)}
 _NUM_HELDOUT = 256
@@ -118,22 +118,26 @@ def _alone(sizes: TransformerConfig, task: Task) -> Iterator[list[session.Sessio
 
 
 def _fits(recipe: str, overrides: Sequence[str], name: str) -> Rows:
-    """A job of a recipe that tunes one of ``_MODELS``."""
+    return run_steps(*load(recipe, overrides), name)
+
+
+def load(recipe: str, overrides: Sequence[str]) -> tuple[Recipe, TransformerConfig]:
+    """Make up the inputs of a recipe that tunes one of ``_MODELS``; return it and the model's sizes."""
     paths = dict(each.split("=", 1) for each in overrides if each.startswith("inputs."))
     sizes = _MODELS[paths["inputs.model"]]
     jobs.write_sizes(Path(paths.pop("inputs.model")), sizes)
     for path in paths.values():
         Path(path).write_text("{}\n")
-    return _step(recipes.load_recipe(recipe, overrides), sizes, name)
+    return recipes.load_recipe(recipe, overrides), sizes
 
 
 def _of_chat_model(name: str) -> Rows:
     recipe = recipes.load_recipe("chat-model", EIGHT_H100, need_inputs=False)
-    return _step(recipe, planned_model(recipe), name)
+    return run_steps(recipe, planned_model(recipe), name)
 
 
-def _step(recipe: Recipe, sizes: TransformerConfig, name: str) -> Rows:
-    """One step of a job, its held-out examples and its result, on the plan's fullest rank."""
+def run_steps(recipe: Recipe, sizes: TransformerConfig, name: str, *, num_steps: int = 1) -> Rows:
+    """Run some steps of a job, its held-out examples and its result, on the plan's fullest rank."""
     loaded, estimates = fit_recipe(recipe, recipe.name, "run")
     check_estimates(estimates)
     by_name, planned = {job.name: job for job in loaded.jobs}, estimates[name].values
@@ -153,7 +157,7 @@ def _step(recipe: Recipe, sizes: TransformerConfig, name: str) -> Rows:
     fullest = max(planned["memory"].values(), key=lambda parts: sum(parts.values()))["pp_rank"]
     rank = fullest * size // job.config["parallel"]["pp"]
     task = replace(jobs.task_of(Path(name).absolute(), inputs), job=job, rank=rank, world_size=size)
-    config = {**job.config, **({"num_steps": 1} if "num_steps" in job.config else {})}
+    config = {**job.config, **({"num_steps": num_steps} if "num_steps" in job.config else {})}
     if config.get("batch_size") == "auto":  # the plan is for the largest
         config["batch_size"] = OfflineConfig().max_batch_size
     if "method" in config:

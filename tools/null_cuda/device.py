@@ -135,12 +135,14 @@ def target_driver() -> Any:
 def count_triton() -> None:
     """Let Triton's kernels be checked and counted, and neither compiled nor run."""
     tuned = set()
+    launches = ctypes.c_longlong.in_dll(STUB, "null_triton_launches")
 
     def run(self: Any, *arguments: Any, grid: Any, warmup: bool, **options: Any) -> None:
         name = check_launch(self.fn, grid, arguments, options)
         if triton_launches[name] == 1:
             trace(f"firstlaunch {name}")
         STUB.null_trace(b"launch")
+        launches.value += 1
 
     def tune(self: Any, *arguments: Any, **options: Any) -> None:
         named = dict(zip(self.arg_names, arguments, strict=False))

@@ -1,6 +1,7 @@
 """One rank of any world in this process, on torch's real ProcessGroupNCCL; for counting cases."""
 
 import collections
+import ctypes
 import os
 import pickle
 import time
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from null_cuda.device import STUB
 from torch import distributed
 
 from tokenmill.checkpoint import State
@@ -22,6 +24,7 @@ from tokenmill.values import plain
 __all__ = ["loader", "source", "world_of"]
 
 _ID_BYTES = 128
+_SPLIT_GROUP = distributed.split_group
 _stores: list[object] = []
 """Python's side of a store must outlive torch's, which calls it."""
 _gathers: collections.Counter[int] = collections.Counter()
@@ -52,14 +55,22 @@ class _AnyStore(distributed.Store):  # type: ignore[name-defined, misc]
 def world_of(rank: int, mesh: Mesh) -> World:
     """A rank's world. Collectives move nothing; of gathered objects it gets its own from every rank."""
     distributed.all_gather_object = _gather_objects  # type: ignore[assignment]
+    distributed.split_group = _split_group  # type: ignore[assignment]
     store: Any = types.SimpleNamespace(handle=_AnyStore(), meet=lambda *_, **__: None)
     _stores.append(store)
     return World(rank=rank, mesh=mesh, device=torch.device("cuda", 0), store=store, timeout_seconds=1800)
 
 
+def _split_group(*, split_ranks: list[list[int]], **options: Any) -> Any:
+    """Give the stub the size of this rank's group, without which an all-to-all would send nothing."""
+    own = next(ranks for ranks in split_ranks if distributed.get_rank() in ranks)
+    ctypes.c_int.in_dll(STUB, "null_split_size").value = len(own)
+    return _SPLIT_GROUP(split_ranks=split_ranks, **options)
+
+
 def _gather_objects(result: list[Any], value: object, group: Any) -> None:
     """The rank's own value; in a trace, where the other ranks run too, theirs, through files."""
-    if "NULL_GPU_TRACE" not in os.environ:
+    if "NULL_GPU_TRACE" not in os.environ or "NULL_GPU_TIMED" in os.environ:
         result[:] = [value] * len(result)
         return
     ranks = distributed.get_process_group_ranks(group)
