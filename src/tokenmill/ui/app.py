@@ -1,5 +1,6 @@
 """The routes of the web application. They serve its own page alone, and may change with any release."""
 
+import gzip
 import hashlib
 import importlib.util
 import logging
@@ -41,6 +42,8 @@ def make_app(folders: Sequence[str], token: str, allowed_modules: Sequence[str] 
     catalog = RunCatalog(folders)
     source = ChartSource()
     files = _read_page_files()
+    # The middleware would compress Plotly's megabytes for every browser, while the other requests wait.
+    compressed = {name: gzip.compress(data, compresslevel=1, mtime=0) for name, data in files.items()}
     answers: dict[str, Callable[[Query], Any]] = {
         "view": lambda query: render_view(catalog, query),
         "charts": lambda query: source.charts(choose_trainings(catalog.runs(query), query).trainings, query),
@@ -55,7 +58,10 @@ def make_app(folders: Sequence[str], token: str, allowed_modules: Sequence[str] 
     def answer(path: str, request: Request) -> Response:
         name = path or "index.html"
         if name in files:
-            response = _unless_known(request, files[name], _MEDIA_TYPES[Path(name).suffix])
+            takes_gzip = "gzip" in request.headers.get("accept-encoding", "")
+            data = compressed[name] if takes_gzip else files[name]
+            response = _unless_known(request, data, _MEDIA_TYPES[Path(name).suffix])
+            response.headers.update({"Content-Encoding": "gzip"} if takes_gzip else {})
             response.headers["Cache-Control"] = "private, no-cache"
             return response
         if name.startswith("api/") and (compute := answers.get(name.removeprefix("api/"))):

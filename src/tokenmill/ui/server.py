@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import gc
 import socket
 from collections.abc import Callable, Sequence
 
@@ -41,6 +42,7 @@ def serve_runs(
     config = uvicorn.Config(
         app, log_level="error", ws="none", proxy_headers=False, timeout_graceful_shutdown=2
     )
+    gc.freeze()  # a page that reads thousands of records would have all modules scanned again and again
     with _listen(port) as listener, confined_to(folders), contextlib.suppress(KeyboardInterrupt):
         on_ready(listener.getsockname()[1])
         uvicorn.Server(config).run([listener])
