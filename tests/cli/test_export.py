@@ -1,6 +1,7 @@
 """``tokenmill export``: every kind of model goes out, and no training is lost in silence."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -193,3 +194,11 @@ def test_another_tokenizer_and_an_unfinished_run_are_refused(made, tmp_path):
     shutil.copytree(made / "full", tmp_path / "run", symlinks=True)
     next(tmp_path.glob("run/jobs/sft-*/manifest.json")).unlink()
     assert "job sft of the run is not complete" in invoke("export", tmp_path / "run", tmp_path / "a", code=1)
+
+
+@pytest.mark.parametrize("name", ["folder", "file.gguf"])
+def test_a_long_export_shows_its_progress(made, tmp_path, monkeypatch, name):
+    monkeypatch.setattr("tokenmill.telemetry._MIN_MEASURED_SECONDS", 0.0)
+    monkeypatch.setattr("tokenmill.telemetry.STATUS_SECONDS", 0.0)
+    printed = invoke("export", made / "full", tmp_path / name)
+    assert re.search(r"[1-9][\d,]* of [\d,]+ parameters exported, .* left", printed)

@@ -12,6 +12,7 @@ import httpx
 import ledgers
 import pytest
 from lib.served_app import served_app
+from training_programs import task_for
 from typer.testing import CliRunner
 
 import tokenmill
@@ -19,7 +20,9 @@ from tokenmill import storage
 from tokenmill.cli import app
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.nodes.exclusions import Exclusion, exclude_node
+from tokenmill.executors.training_status import read_training_statuses
 from tokenmill.object_store.confinement import confined_to
+from tokenmill.training.monitoring.status import StatusWriter
 from tokenmill.ui.app import make_app
 
 VIEWS = ("curves", "results", "scores", "items", "data", "jobs", "nodes", "logs", "scheduler")
@@ -190,3 +193,19 @@ def test_the_command_names_a_missing_folder_and_a_used_port(tmp_path, folder, me
     with socket.create_server(("127.0.0.1", 0)) as used:
         result = CliRunner().invoke(app, ["ui", str(tmp_path / folder), f"--port={used.getsockname()[1]}"])
     assert (result.exit_code, message in result.output) == (1, True)
+
+
+def test_reinforcement_learning_is_listed_by_its_reward(copy):
+    job = next(str(each) for each in copy.rglob("train-*") if (each / "status").is_dir())
+    writer = StatusWriter(
+        task_for(job, {}, attempt=read_training_statuses(job)[-1].attempt), first_step=0, num_steps=30
+    )
+    writer.add_step(30, loss=1e-11, num_tokens=1, seconds=1)
+    writer.add_point(30, {"loss": 1e-11, "reward": 0.625})
+    writer.write()
+    assert CliRunner().invoke(app, ["report", str(copy)]).exit_code == 0
+    assert "last mean reward" in (copy / "report.html").read_text()
+    assert "reward 0.625" in CliRunner().invoke(app, ["status", str(copy.parent)]).output
+    with serving(copy.parent) as ask:
+        assert "reward 0.625" in words(ask("view"))
+        assert "reward 0.625" in words(ask("view", run="first"))

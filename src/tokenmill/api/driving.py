@@ -263,6 +263,8 @@ def _drive_and_report(
                 display.tick(latest, watcher.poll(latest))
     except BaseException as raised:
         error = raised
+        if isinstance(error, KeyboardInterrupt):  # the tasks have stopped since the driver's last poll
+            latest.clear()
         raise
     finally:
         if watcher is not None and (final := watcher.poll(latest)):

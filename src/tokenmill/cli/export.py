@@ -18,8 +18,10 @@ from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.executors.inputs.weights_origin import find_origin, refuse_adapter
 from tokenmill.executors.job import Piece
 from tokenmill.executors.run_state import folders_of
+from tokenmill.html.units import rough_duration
 from tokenmill.inference.loading import folder_of, tokenizer_of
 from tokenmill.models.gguf.file import parts_of
+from tokenmill.telemetry import ProgressMeter
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.training.checkpointing.pretrained import (
     GGUF_NAME,
@@ -70,7 +72,8 @@ def export(
             done = _copy_adapter(source, model, url, dtype, tokenizer)
         else:
             options = config.build(ModelExportConfig, {"format": kind, "dtype": dtype}, "tokenmill export")
-            done = _convert(options, source, model, parent, name, tokenizer)
+            meter = None if output.quiet or output.json else ProgressMeter(_print_progress)
+            done = _convert(options, source, model, parent, name, tokenizer, meter)
     except BaseException:  # or the same command would be refused
         for written in [url] if is_file else [storage.join(url, each) for each in storage.list_names(url)]:
             storage.remove(written)
@@ -82,6 +85,10 @@ def export(
     output.show(value, lambda: print("\n".join(lines)), quiet=url)
     if output.quiet and done.loses_training:
         typer.echo(lines[-1], err=True)
+
+
+def _print_progress(text: str, left_seconds: float | None, share: float | None) -> None:
+    typer.echo(text if left_seconds is None else f"{text}, {rough_duration(left_seconds)} left", err=True)
 
 
 def _check_target(url: str, kind: str, *, is_file: bool) -> None:
@@ -129,13 +136,21 @@ def _source(model: str, port: str) -> str:
 
 
 def _convert(
-    options: ModelExportConfig, source: str, model: str, folder: str, gguf_name: str, tokenizer: str
+    options: ModelExportConfig,
+    source: str,
+    model: str,
+    folder: str,
+    gguf_name: str,
+    tokenizer: str,
+    meter: ProgressMeter | None,
 ) -> ExportedModel:
     """Export a checkpoint; an external model becomes one in a temporary folder."""
     names = [] if source.endswith(".gguf") else storage.list_names(source)
     if checkpoint.INDEX_NAME in names:
         own = tokenizer_of(source, model, tokenizer)
-        return export_model(options, checkpoint.open_folder(source), own, folder, gguf_name=gguf_name)
+        return export_model(
+            options, checkpoint.open_folder(source), own, folder, gguf_name=gguf_name, meter=meter
+        )
     refuse_adapter(source, model)
     urls = [storage.join(source, name) for name in names] or parts_of(source)
     pieces = [
@@ -151,7 +166,7 @@ def _convert(
                 expected=TOKENIZER_NAME,
                 fix="name it: --tokenizer FILE",
             )
-        return export_model(options, opened, found, folder, gguf_name=gguf_name)
+        return export_model(options, opened, found, folder, gguf_name=gguf_name, meter=meter)
 
 
 def _copy_adapter(source: str, model: str, folder: str, dtype: str, tokenizer: str) -> ExportedModel:

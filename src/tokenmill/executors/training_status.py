@@ -30,6 +30,8 @@ class TrainingStatus:
     num_steps: int
     loss: float | None = None
     """Loss of the last step; None if it is unknown or not finite."""
+    reward: float | None = None
+    """Mean reward of the last step of reinforcement learning, whose loss says nothing about its progress."""
     tokens_per_second: float | None = None
     """Recent speed of the whole gang."""
     checkpoint_step: int = 0

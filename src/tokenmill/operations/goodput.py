@@ -77,6 +77,8 @@ class TrainingView:
     step: int
     num_steps: int
     loss: float | None = None
+    reward: float | None = None
+    """None unless it is reinforcement learning."""
     tokens_per_second: float | None = None
     """Recent speed; 0 while no attempt makes steps, None if unknown."""
     checkpoint_step: int = 0
@@ -167,6 +169,7 @@ def summarize(attempts: Sequence[Attempt], state: State, now: float) -> Training
         step=newest.step,
         num_steps=newest.num_steps,
         loss=newest.loss,
+        reward=newest.reward,
         tokens_per_second=newest.tokens_per_second if is_stepping else 0.0,
         checkpoint_step=newest.checkpoint_step,
         checkpoint_time=saved,

@@ -15,7 +15,9 @@ __all__ = ["collect_events", "goodput_label", "goodput_rows", "progress_label"]
 def progress_label(training: Mapping[str, Any]) -> str:
     """Describe the step and the last checkpoint, from the plain values of a ``TrainingView``."""
     texts = [f"step {training['step']:,} of {training['num_steps']:,}"]
-    if training["loss"] is not None:
+    if training.get("reward") is not None:
+        texts.append(f"reward {training['reward']:.4g}")
+    elif training["loss"] is not None:
         texts.append(f"loss {training['loss']:.4g}")
     if training["tokens_per_second"]:
         texts.append(f"{si(round(training['tokens_per_second']))} tokens/s")

@@ -23,6 +23,13 @@ class ShownTraining:
     label: str
     """Its name among the others of the view."""
 
+    @property
+    def has_samples(self) -> bool:
+        """True if its steps lead back to their samples, which those of alignment do not."""
+        folder = self.run.now.folder(self.job)
+        entry = self.run.remember(("entry", self.job), folder.url, lambda: folder.job.entry)
+        return not entry.startswith("tokenmill.alignment.")
+
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingChoice:

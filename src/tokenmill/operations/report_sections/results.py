@@ -48,7 +48,9 @@ def _model_tiles(jobs: Sequence[_Job]) -> list[tuple[str, str]]:
     if num_tokens := job["counters"].get("train_tokens"):
         found.append((units.si(num_tokens), f"tokens trained on{which}"))
     found.append((f"{training['step']:,}", f"of {units.counted(training['num_steps'], 'step')}{which}"))
-    if training["loss"] is not None:
+    if training.get("reward") is not None:
+        found.append((f"{training['reward']:.4g}", f"last mean reward{which}"))
+    elif training["loss"] is not None:
         found.append((f"{training['loss']:.4g}", f"last training loss{which}"))
     losses: Mapping[str, Any] = next(
         (each["lines"] for each in training_curves(job) if each["title"] == "Loss"), {}

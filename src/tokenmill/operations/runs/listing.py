@@ -67,6 +67,8 @@ class RunSummary:
     """True if that time leaves out jobs without an estimate."""
     loss: float | None = None
     """Last loss of the last training that has begun."""
+    reward: float | None = None
+    """Its last mean reward, if it is reinforcement learning."""
     core_hours: float = 0.0
     gpu_hours: float = 0.0
     cost: float = 0.0
@@ -74,6 +76,13 @@ class RunSummary:
     """The reason why the run cannot be read; else empty."""
     is_active: bool = False
     """True if a driver, a task or a queued job will still change it."""
+
+    @property
+    def loss_label(self) -> str:
+        """The loss as text, or the reward in its place; empty before the first step."""
+        if self.reward is not None:
+            return f"reward {self.reward:.4g}"
+        return "" if self.loss is None else f"{self.loss:.4g}"
 
 
 def find_runs(folders: Sequence[str], on_error: Callable[[str], None] = _log.warning) -> list[str]:
@@ -223,6 +232,7 @@ def _summarize_report(url: str, run: Mapping[str, Any], manifests: Sequence[str]
     if len(reported) < len(jobs) or reported != [row["identity"] for row in run["jobs"]]:
         return None
     totals = report["totals"]
+    training: Mapping[str, Any] = next((job["training"] for job in reversed(jobs) if job["training"]), {})
     return RunSummary(
         url=url,
         recipe=str(run["name"]),
@@ -231,7 +241,8 @@ def _summarize_report(url: str, run: Mapping[str, Any], manifests: Sequence[str]
         jobs_complete=len(jobs),
         num_jobs=len(jobs),
         progress=1.0,
-        loss=next((job["training"]["loss"] for job in reversed(jobs) if job["training"]), None),
+        loss=training.get("loss"),
+        reward=training.get("reward"),
         core_hours=totals["core_hours"],
         gpu_hours=totals["gpu_hours"],
         cost=prices_of(url).cost(totals["core_hours"], totals["gpu_hours"]),
@@ -245,6 +256,7 @@ def _summarize_views(
     state = state_of_run(url, states, driven=driver_of(url) is not None)
     eta = estimate_run(views) if state == "running" else RunEta()
     usage = total([view.usage for view in views])
+    training = next((view.training for view in reversed(views) if view.training), None)
     is_complete = state == "complete"
     is_queued = any(view.status.activity in ("running", "queued", "ending") for view in views)
     return RunSummary(
@@ -258,7 +270,8 @@ def _summarize_views(
         message="" if is_complete else _choose_message(views),
         left_seconds=eta.left_seconds,
         is_lower_bound=eta.is_lower_bound,
-        loss=next((view.training.loss for view in reversed(views) if view.training), None),
+        loss=training.loss if training else None,
+        reward=training.reward if training else None,
         core_hours=usage.core_hours,
         gpu_hours=usage.gpu_hours,
         cost=usage.cost,

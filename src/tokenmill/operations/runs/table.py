@@ -69,7 +69,7 @@ def _make_cells(summary: RunSummary) -> dict[str, str]:
         "jobs": f"{summary.jobs_complete}/{summary.num_jobs}" if is_read else "",
         "done": f"{int(100 * summary.progress)} %" if is_read else "",
         "left": _left_label(summary),
-        "loss": "" if summary.loss is None else f"{summary.loss:.4g}",
+        "loss": summary.loss_label,
         "core-hours": units.hours(summary.core_hours) if is_read else "",
         "GPU-hours": units.hours(summary.gpu_hours) if summary.gpu_hours else "",
         "cost": units.price(summary.cost) if summary.cost else "",

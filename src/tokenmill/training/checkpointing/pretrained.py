@@ -45,6 +45,7 @@ from tokenmill.models.huggingface.families import tensor_table
 from tokenmill.models.huggingface.quantise import Gptq, Nf4, QuantisedFormat
 from tokenmill.models.stored import find_model, load_own_tokenizer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.telemetry import ProgressMeter
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
 from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.special import GENERATION_NAME, TOKENIZER_NAME, token_ids
@@ -270,7 +271,8 @@ def run_export(config: ModelExportConfig, task: Task) -> None:
     opened = checkpoint.open_pieces(task.inputs("checkpoint"))
     tokenizer = load_tokenizer(task.inputs("tokenizer")) if task.inputs("tokenizer") else None
     folder = storage.join(task.progress_url, "model")  # other programs expect exact file names
-    done = export_model(config, opened, tokenizer, folder, option=f"--set jobs.{task.job.name}.config.")
+    option = f"--set jobs.{task.job.name}.config."
+    done = export_model(config, opened, tokenizer, folder, option=option, meter=task.progress_meter())
     for name in done.names:
         task.adopt(storage.join(folder, name), f"model/{name}")
     task.log.info("model in %s, %s. %s", folder, done.dtype, done.note)
@@ -287,6 +289,7 @@ def export_model(
     *,
     option: str = "--",
     gguf_name: str = GGUF_NAME,
+    meter: ProgressMeter | None = None,
 ) -> ExportedModel:
     """Write a checkpoint's model into a folder, and measure what rounding costs its fine-tuning.
 
@@ -297,6 +300,7 @@ def export_model(
         folder: gets the files.
         option: text that precedes ``dtype=…`` where a message gives an option to type.
         gguf_name: of a GGUF file.
+        meter: gets the progress.
 
     Raises:
         ConfigError: the format does not support the dtype.
@@ -305,10 +309,7 @@ def export_model(
     """
     sizes = TransformerConfig(**opened.state.model)
     seq_len = opened.state.context_len or _UNKNOWN_SEQ_LEN
-
-    def read(name: str) -> Tensor:
-        return opened.read(exact_name(opened, f"model.{name}"))
-
+    read = _weight_reader(opened, sizes.num_parameters, meter)
     check_format(config, option)
     _check_tokenizer(opened, tokenizer)
     check_exportable(
@@ -340,6 +341,21 @@ _FLOAT32_NOTE = (
     "The weights are in float32, since bfloat16 would round them, which can undo a fine-tuning at a low "
     "learning rate; so can loading them in 16 bits. For half the size: {option}dtype=bfloat16"
 )
+
+
+def _weight_reader(opened: Checkpoint, total: int, meter: ProgressMeter | None) -> Callable[[str], Tensor]:
+    """Return a function that reads a weight or its master, and reports how many parameters are done."""
+    counts: dict[str, int] = {}
+
+    def read(name: str) -> Tensor:
+        if meter is not None:
+            done = sum(counts.values())
+            meter.update(f"{done:,} of {total:,} parameters exported", done, total)
+        weight = opened.read(exact_name(opened, f"model.{name}"))
+        counts[name] = weight.numel()
+        return weight
+
+    return read
 
 
 def _exact_dtype(opened: Checkpoint, sizes: TransformerConfig) -> str:

@@ -96,6 +96,9 @@ class StatusWriter:
     def add_point(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Add a step's numbers to the curves."""
         self._add_row(RowKind.STEP, step, metrics)
+        if metrics.get("reward") is not None:
+            with self._lock:
+                self._status = replace(self._status, reward=finite(metrics["reward"]))
 
     def _add_row(self, kind: RowKind, step: int, metrics: Mapping[str, Any]) -> None:
         if self._task.rank == 0:

@@ -43,7 +43,7 @@ class GuardConfig:
     spike_window_steps: int = 64
     """Steps that count as recent; no outlier or spike is detected before there are so many."""
     max_roll_backs: int = 3
-    """Spikes after which the run rolls back to its last checkpoint; one more fails the run."""
+    """Spikes after which an attempt rolls back to its last checkpoint; one more fails that attempt."""
 
     def __post_init__(self) -> None:
         check_range(self, "max_skipped_steps", "outlier_deviations", "max_roll_backs", at_least=0)

@@ -16,7 +16,8 @@ __all__: list[str] = []
 
 _NUM_COLOURS = 8
 _SWITCHES = {"logx": "log x", "logy": "log y", "all": "all metrics"}
-_HELP = "Drag to zoom, double-click to zoom out, and click a point to see the samples of its step."
+_HELP = "Drag to zoom, and double-click to zoom out."
+_SAMPLES_HELP = "Click a point to see the samples of its step."
 
 
 def render(runs: Sequence[OpenRun], query: Query) -> list[Html]:
@@ -24,14 +25,15 @@ def render(runs: Sequence[OpenRun], query: Query) -> list[Html]:
     choice = choose_trainings(runs, query)
     parts = [section("Curves", note("No training has begun its steps."))]
     if choice.trainings:
+        has_samples = any(training.has_samples for training in choice.trainings)
         parts = [
             _legend(choice, query),
-            _controls(),
+            _controls(has_samples=has_samples),
             tag(
                 "section",
                 tag("div", id="chart-notes"),
                 tag("div", id="charts", data_job=choice.origin),
-                note(_HELP),
+                note(f"{_HELP} {_SAMPLES_HELP}" if has_samples else _HELP),
             ),
             tag("div", id="samples"),
         ]
@@ -40,7 +42,7 @@ def render(runs: Sequence[OpenRun], query: Query) -> list[Html]:
     return parts
 
 
-def _controls() -> Html:
+def _controls(*, has_samples: bool) -> Html:
     axes = tag("select", *(tag("option", axis) for axis in AXIS_COLUMNS), name="x")
     slider = tag("input", type="range", name="smooth", min=0, max=MAX_SMOOTHING, step=0.25, value=0)
     switches = (
@@ -53,7 +55,7 @@ def _controls() -> Html:
         tag("label", "x axis", axes),
         tag("label", "smoothing", slider),
         *switches,
-        tag("label", "samples of step", step),
+        tag("label", "samples of step", step) if has_samples else "",
         tag("button", "Zoom out", id="zoom-out", hidden=True),
     )
 

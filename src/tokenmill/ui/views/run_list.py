@@ -19,7 +19,7 @@ _COLUMNS: dict[str, Callable[[RunSummary], Any]] = {
     "state": lambda run: run.state,
     "progress": lambda run: run.progress,
     "ETA": lambda run: run.left_seconds,
-    "loss": lambda run: run.loss,
+    "loss": lambda run: run.loss if run.reward is None else None,
     "cost": lambda run: (run.cost or 0.0, run.gpu_hours, run.core_hours),
     "started": lambda run: run.created,
 }
@@ -88,7 +88,7 @@ def _row(name: str, run: RunSummary) -> list[object]:
         pill(run.state),
         join(progress, note(message) if message else ""),
         time_left(run),
-        "" if run.loss is None else f"{run.loss:.4g}",
+        run.loss_label,
         cost(run),
         units.moment(run.created),
     ]
