@@ -88,6 +88,7 @@ def _trace_sft(overrides: Sequence[str]) -> None:
             stack.callback(facts.update, is_traced=True)
         if learn:
             facts["tokens"] = len(examples) * _SFT_ROW_TOKENS / _SFT_GPUS
+            facts["planned"] = facts["tokens"] / planned_seconds
         return run(self, examples, loss, learn=learn)
 
     def update_weights(self: Updater, *arguments: Any) -> Any:
@@ -99,7 +100,7 @@ def _trace_sft(overrides: Sequence[str]) -> None:
     recipe, sizes = cases_alignment.load(
         "sft", [f"jobs.sft.resources+={{tasks: {_SFT_GPUS}, gpus: 1}}", *settings]
     )
-    facts["planned"] = estimate_jobs(recipe)["sft"].values["tokens_per_second"] / _SFT_GPUS
+    planned_seconds = estimate_jobs(recipe)["sft"].values["update_seconds"]
     with (
         mock.patch.object(ExampleModel, "run", run_examples),
         mock.patch.object(Updater, "update", update_weights),
@@ -112,6 +113,8 @@ def main(recipe: str, overrides: Sequence[str]) -> None:
     mock.patch("tokenmill.parallel.gpu_check.check_matmul").start()
     if hasattr(expert_parallel.Exchange, "_exchange_counts"):
         mock.patch.object(expert_parallel.Exchange, "_exchange_counts", _earlier_exchange_counts).start()
+    else:
+        one_rank.load_experts_evenly()
     if recipe == "sft":
         _trace_sft(overrides)
     else:

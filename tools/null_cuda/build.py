@@ -66,6 +66,7 @@ def environment(folder: Path) -> dict[str, str]:
     paths = [Path(__file__).with_name("site"), TOOLS, ROOT / "src", packages]
     own = {"LD_PRELOAD": str(library), "PYTHONPATH": os.pathsep.join(map(str, paths))}
     own |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "TRITON_CACHE_DIR": str(folder / "triton")}
+    own["PYTORCH_ALLOC_CONF"] = "expandable_segments:False"  # the stub has no virtual memory
     left_out = ("PYTHONDONTWRITEBYTECODE", "NULL_GPU_MODE", "TRITON_INTERPRET")
     return {key: value for key, value in os.environ.items() if key not in left_out} | _QUIET | own
 

@@ -136,7 +136,10 @@ def _twice(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     results = [] if schema.is_mutable else _on_host(_tensors(out))
 
     def step() -> None:
-        if fused := FUSED.get(func.overloadpacket.__name__):
+        if func._overloadname.startswith("dtype") and func.overloadpacket.__name__ in ("mm", "addmm"):
+            # The CPU has no out_dtype, but products of 16-bit numbers are exact in float32.
+            values = [func.overloadpacket(*(each.float() for each in _tensors(host_args)), **host_kwargs)]
+        elif fused := FUSED.get(func.overloadpacket.__name__):
             values = fused(dict(zip(named, host_args, strict=True)) | host_kwargs)
         else:
             values = _tensors(func(*host_args, **host_kwargs))
@@ -187,6 +190,7 @@ class _GlooForNccl:
         self.is_used, self._real = False, distributed.init_process_group
 
     def __call__(self, backend: str, device_id: object = None, **options: Any) -> None:
+        options.pop("pg_options", None)  # they are NCCL's
         self.is_used = backend == "nccl"
         self._real("gloo", **options)
 

@@ -2,6 +2,7 @@
 
 import collections
 import ctypes
+import functools
 import os
 import pickle
 import time
@@ -9,6 +10,7 @@ import types
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 from null_cuda.device import STUB
@@ -16,12 +18,13 @@ from torch import distributed
 
 from tokenmill.checkpoint import State
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.parallel.collectives import World
+from tokenmill.parallel import expert_parallel
+from tokenmill.parallel.collectives import Group, World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.loader import Batch
 from tokenmill.values import plain
 
-__all__ = ["loader", "source", "world_of"]
+__all__ = ["load_experts_evenly", "loader", "source", "world_of"]
 
 _ID_BYTES = 128
 _SPLIT_GROUP = distributed.split_group
@@ -83,6 +86,24 @@ def _gather_objects(result: list[Any], value: object, group: Any) -> None:
     while not all((folder / str(rank)).exists() for rank in ranks):
         time.sleep(0.02)
     result[:] = [pickle.loads((folder / str(rank)).read_bytes()) for rank in ranks]  # noqa: S301 - our own
+
+
+def load_experts_evenly(factor: float = 1.0) -> None:
+    """Make up the sizes of the experts' messages; this rank receives ``factor`` times what it sends."""
+
+    class EvenCounts(expert_parallel.RowCounts):
+        def __init__(self, parts: Sequence[torch.Tensor], num_experts: int, group: Group) -> None:
+            super().__init__(parts, num_experts, group)
+            self._sent = [
+                [len(range(rank, part.numel(), group.size)) for rank in range(group.size)] for part in parts
+            ]
+
+        @functools.cached_property
+        def sizes(self) -> list[list[list[int]]]:
+            assert super().sizes  # for its wait; all values read as zeros
+            return [[sent, [round(factor * size) for size in sent]] for sent in self._sent]
+
+    mock.patch.object(expert_parallel, "RowCounts", EvenCounts).start()
 
 
 def loader(seq_len: int, *, mask_documents: bool = False) -> Any:

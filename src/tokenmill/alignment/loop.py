@@ -27,6 +27,7 @@ from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.models.layers.named import layer_code
 from tokenmill.parallel.collectives import gather_objects
+from tokenmill.parallel.devices import takes_gpu_paths
 from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.training.monitoring.watch import WATCH_FIELDS, Watch
@@ -82,7 +83,8 @@ class Offline:
             limited = config.within_tokens(len(self._train), sum(lengths) / len(lengths))
         self._config = limited.chosen(len(self._train), self._model.config.hidden_size)
         self.num_steps = self._config.steps_for(len(self._train))
-        self.updaters = [Updater(self._model, self._config, self.num_steps)]
+        overlap = takes_gpu_paths(self._model.device)
+        self.updaters = [Updater(self._model, self._config, self.num_steps, overlap=overlap)]
         self.state: dict[str, Any] = {}
         if self._config != config and self._task.rank == 0:
             self._report_choice()
@@ -235,6 +237,8 @@ class _Saver:
             self.saved_step = step
             counters = {"method": method.state, "updaters": [each.counters() for each in method.updaters]}
             with self._task.doing("saving", f"step {step}"), self.watch.saving(step):
+                for updater in method.updaters:
+                    updater.model.finish_update()
                 self.progress.save(self._held, step=step, consumed_tokens=0, counters=counters)
 
 

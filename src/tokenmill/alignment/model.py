@@ -11,7 +11,7 @@ import functools
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -43,7 +43,7 @@ from tokenmill.parallel.autograd_collectives import sum_out
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.context_parallel import take_local
 from tokenmill.parallel.data_parallel import finish_step
-from tokenmill.parallel.devices import choose_dtype, dtype_name
+from tokenmill.parallel.devices import choose_dtype, dtype_name, takes_gpu_paths
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import forward_only
 from tokenmill.parallel.tensor_parallel import enter
@@ -51,12 +51,24 @@ from tokenmill.training.parallel_config import check
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.values import plain
 
-__all__ = ["ExampleModel", "Loss", "Terms"]
+__all__ = ["ExampleModel", "Loss", "MeanLikelihood", "Terms"]
 
 Terms = Mapping[str, Tensor]
 """Name -> a scalar that is summed over a batch; ``loss`` is minimised, the others are metrics."""
 Loss = Callable[[int, Sequence[Tensor]], Terms]
 """Number of an example, and for each of its answers the outputs at the scored tokens -> its terms."""
+
+
+@dataclass(frozen=True)
+class MeanLikelihood:
+    """The ``Loss`` of SFT. All tokens weigh the same, so a GPU computes it by the fused cross-entropy."""
+
+    num_tokens: int
+    """Scored tokens of the whole batch."""
+
+    def __call__(self, number: int, logprobs: Sequence[Tensor]) -> Terms:
+        """Return the terms of an example with one answer."""
+        return {"loss": -logprobs[0].sum() / self.num_tokens}
 
 
 class ExampleModel(ParallelModel):
@@ -133,7 +145,8 @@ class ExampleModel(ParallelModel):
                 found[name].append(value.detach().double())
             return terms["loss"]
 
-        self._passes(examples, add, learn=learn)
+        is_fused = isinstance(loss, MeanLikelihood) and self.role.temperature == 1
+        self._passes(examples, add, learn=learn, is_fused=is_fused and takes_gpu_paths(self.device))
         totals: dict[str, float] = defaultdict(float)
         sums = {name: torch.stack(each).sum()[None] for name, each in found.items()}
         for name, [total] in self._gathered(sums):
@@ -193,7 +206,12 @@ class ExampleModel(ParallelModel):
         return [item for items in gather_objects(mine, self.layout.everyone) for item in items]
 
     def _passes(
-        self, examples: Sequence[Example], loss: Callable[[int, Sequence[Tensor]], Tensor], *, learn: bool
+        self,
+        examples: Sequence[Example],
+        loss: Callable[[int, Sequence[Tensor]], Tensor],
+        *,
+        learn: bool,
+        is_fused: bool = False,
     ) -> None:
         dp, sizes = self.layout.dp, [num_tokens(example, self._packing) for example in examples]
         is_limit = self.device.type == "cuda"  # its memory is planned for the capacity
@@ -209,6 +227,9 @@ class ExampleModel(ParallelModel):
             hidden: Tensor = chunk(inputs, **self._arguments(batch))
             if not chunk.chunk.has_head:
                 return hidden
+            if is_fused:  # the microbatch counts as one answer
+                own = chunk.loss_of_rows(*self._scored(hidden, batch))
+                return loss(0, [-sum_out(own, self.layout.cp).double()])
             outputs = self._head(chunk, hidden, batch)
             total, end = outputs[:0].sum(), 0  # other ranks wait for the backward pass of an empty batch too
             for number in members[place]:
@@ -258,18 +279,23 @@ class ExampleModel(ParallelModel):
             attend = [functools.partial(batch.attend, window=window) for window in windows]
         else:
             spans = [Spans(*map(self._local, batch.spans(window))) for window in windows]
-            attend = [functools.partial(self._attend, spans=each) for each in spans]
+            attend = [functools.partial(self._attend, spans=self._tiles(each)) for each in spans]
         rope = all_tables(self.config, positions, self._pipeline.boundary.dtype, self._local(batch.text_lens))
         return {"positions": positions, "rope": rope, "attend": tuple(attend), "through": self._through}
 
+    def _scored(self, hidden: Tensor, batch: Microbatch) -> tuple[Tensor, Tensor]:
+        """Return the hidden states [T, H] and the labels [T] at this rank's scored positions."""
+        hidden_th = enter(hidden, self.layout).flatten(0, 1).index_select(0, batch.scored)
+        return hidden_th, self._local(batch.labels).flatten().index_select(0, batch.scored)
+
     def _head(self, chunk: Transformer, hidden: Tensor, batch: Microbatch) -> Tensor:
         """Outputs at all scored positions, equal on tensor and context parallel ranks."""
-        hidden_th = enter(hidden, self.layout).flatten(0, 1).index_select(0, batch.scored)
+        hidden_th, labels_t = self._scored(hidden, batch)
         if self.role.head == "tokens":
             own_t = log_probabilities(
                 hidden_th,
                 chunk.head_weight,
-                self._local(batch.labels).flatten().index_select(0, batch.scored),
+                labels_t,
                 temperature=self.role.temperature,
                 rows=chunk.head_rows,
                 soft_cap=self.config.logit_soft_cap,

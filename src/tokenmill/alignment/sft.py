@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.loop import Offline, train
-from tokenmill.alignment.model import ExampleModel, Loss
+from tokenmill.alignment.model import ExampleModel, Loss, MeanLikelihood
 from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.session import open_session
@@ -23,7 +23,7 @@ __all__ = ["run"]
 def objective(_: ExampleModel, batch: Sequence[Example]) -> tuple[Sequence[Example], Loss]:
     """Mean of -log π over all scored tokens of the batch."""
     num_tokens = sum(example.answers[0].num_scored for example in batch)
-    return batch, lambda _, logprobs: {"loss": -logprobs[0].sum() / num_tokens}
+    return batch, MeanLikelihood(num_tokens)
 
 
 @role("sft", model_from="checkpoint")

@@ -25,13 +25,17 @@ class Updater:
         model: the model.
         config: the training.
         num_steps: its length.
+        overlap: as in ``ParallelModel.share_update``.
 
     Attributes:
         model: the model.
     """
 
-    def __init__(self, model: ExampleModel, config: TuningConfig, num_steps: int) -> None:
+    def __init__(
+        self, model: ExampleModel, config: TuningConfig, num_steps: int, *, overlap: bool = False
+    ) -> None:
         self.model = model
+        self._overlap = overlap
         self._config = config.optimizer
         self._num_steps = num_steps
         # a short training whose every step is skipped must fail, and not hand over the model unchanged
@@ -67,12 +71,13 @@ class Updater:
             error.fill("schedule.peak_learning_rate", "learning_rate")
             raise
         if verdict == "take":
-            self.model.share_update()
+            self.model.share_update(overlap=self._overlap)
         skipped = {} if verdict == "take" else {"skipped": 1.0}
         return {**metrics, "gradient_norm": norm, "learning_rate": rate, **skipped}
 
     def held(self) -> list[LocalTensor]:
         """Return the learning weights and their moments, for a checkpoint; a value model's have a prefix."""
+        self.model.finish_update()
         prefix = "value." if self.model.role.head == "value" else ""
         held = local_tensors(self.model.buckets, self._guarded.optimizer)
         return [replace(item, name=prefix + item.name) for item in held]

@@ -20,6 +20,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_triton
+from tokenmill.kernels.wide_matmul import add_matmul
 
 __all__ = ["IGNORED", "VocabularyRows", "cross_entropy", "cross_entropy_fused", "cross_entropy_reference"]
 
@@ -32,6 +33,9 @@ _MIN_CACHED_TOKENS = 128  # fewer would make the matmuls slow
 _GPU_CHUNK_VALUES = 1 << 29  # 1 GiB in bfloat16: products of some thousand tokens
 _MIN_PROBABILITY = 1e-30  # a smaller one may have lost its digits
 _BLOCK = 2048  # logits that a kernel loads at once
+
+ClaimGradient = Callable[[], tuple[Tensor, bool] | None]
+"""Returns the tensor that takes the weight's gradient and whether it holds a sum; None leaves it to autograd."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,11 +71,14 @@ def cross_entropy_fused(
     z_loss: float = 0.0,
     rows: VocabularyRows | None = None,
     soft_cap: float = 0.0,
+    claim_gradient: ClaimGradient | None = None,
 ) -> Tensor:
     """Scores in chunks of tokens; arguments as in ``cross_entropy``."""
     if not torch.is_grad_enabled():  # the autograd function cannot detect this
         hidden, weight = hidden.detach(), weight.detach()
-    loss: Tensor = apply(_ChunkedCrossEntropy, hidden, weight, labels, z_loss, rows, soft_cap)
+    loss: Tensor = apply(
+        _ChunkedCrossEntropy, hidden, weight, labels, (z_loss, soft_cap), rows, claim_gradient
+    )
     return loss
 
 
@@ -83,6 +90,7 @@ def cross_entropy(
     z_loss: float = 0.0,
     rows: VocabularyRows | None = None,
     soft_cap: float = 0.0,
+    claim_gradient: ClaimGradient | None = None,
 ) -> Tensor:
     """Sum over valid labels of -log softmax(W h)[label] + z (log Σ exp(W h))².
 
@@ -93,6 +101,7 @@ def cross_entropy(
         z_loss: z, which keeps the normaliser near one (PaLM, arXiv:2204.02311, section 5).
         rows: this rank's part of the vocabulary; None: all.
         soft_cap: c: a score s becomes c tanh(s / c); 0: it stays.
+        claim_gradient: is called in the backward pass.
 
     Returns:
         Scalar in at least float32, equal on all ranks.
@@ -100,7 +109,9 @@ def cross_entropy(
     few = hidden.shape[0] * weight.shape[0] <= _cpu_chunk_values(weight.shape[0])
     if rows is None and few and not hidden.is_cuda:
         return cross_entropy_reference(hidden, weight, labels, z_loss=z_loss, soft_cap=soft_cap)
-    return cross_entropy_fused(hidden, weight, labels, z_loss=z_loss, rows=rows, soft_cap=soft_cap)
+    return cross_entropy_fused(
+        hidden, weight, labels, z_loss=z_loss, rows=rows, soft_cap=soft_cap, claim_gradient=claim_gradient
+    )
 
 
 def _cpu_chunk_values(vocab_size: int) -> int:
@@ -115,15 +126,16 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         hidden: Tensor,
         weight: Tensor,
         labels: Tensor,
-        z_loss: float,
+        options: tuple[float, float],
         rows: VocabularyRows | None,
-        soft_cap: float,
+        claim_gradient: ClaimGradient | None,
     ) -> Tensor:
+        z_loss, soft_cap = options
         exact = torch.promote_types(hidden.dtype, torch.float32)
         total = torch.zeros((), dtype=exact, device=hidden.device)
         wanted = any(ctx.needs_input_grad)
         grad_hidden = torch.empty_like(hidden) if wanted else None
-        grad_weight = torch.zeros(weight.shape, dtype=exact, device=weight.device) if wanted else None
+        grad_weight = weight.new_zeros(weight.shape, dtype=exact) if ctx.needs_input_grad[1] else None
         # the whole vocabulary counts, so that ranks with fewer rows make as many chunks
         values = (
             _GPU_CHUNK_VALUES if hidden.is_cuda else _CHUNK_VALUES if rows else _cpu_chunk_values(len(weight))
@@ -138,24 +150,35 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
             loss, grad_scores = _chunk(scores, labels[part], z_loss, rows)
             grad_scores = grad_scores if slopes is None else grad_scores * slopes
             total += loss
-            if grad_hidden is not None and grad_weight is not None:
+            if grad_hidden is not None:
                 grad_scores = grad_scores.to(hidden.dtype)
                 grad_hidden[part] = grad_scores @ weight
-                if hidden.dtype == exact:
-                    torch.addmm(grad_weight, grad_scores.T, hidden[part], out=grad_weight)
-                else:
-                    grad_weight += grad_scores.T @ hidden[part]
+            if grad_weight is not None:
+                add_matmul(grad_weight, grad_scores.T, hidden[part])
         if wanted:
             ctx.save_for_backward(grad_hidden, grad_weight)
             ctx.weight_dtype = weight.dtype
+            ctx.claim_gradient = claim_gradient
         return total
 
     @staticmethod
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
         grad_hidden, grad_weight = ctx.saved_tensors
         scale = grad_outputs[0]
-        grads = (grad_hidden * scale).to(grad_hidden.dtype), (grad_weight * scale).to(ctx.weight_dtype)
-        return *grads, None, None, None, None
+        of_weight = None if grad_weight is None else _scale_weight_gradient(ctx, grad_weight, scale)
+        return (grad_hidden * scale).to(grad_hidden.dtype), of_weight, None, None, None, None
+
+
+def _scale_weight_gradient(ctx: Any, gradient: Tensor, scale: Tensor) -> Tensor | None:
+    target = ctx.claim_gradient() if ctx.claim_gradient else None
+    if target is None:
+        return (gradient * scale).to(ctx.weight_dtype)
+    total, has_sum = target
+    if has_sum:
+        total.addcmul_(gradient, scale)
+    else:
+        torch.mul(gradient, scale, out=total)
+    return None
 
 
 def _chunk(

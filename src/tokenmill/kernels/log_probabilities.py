@@ -17,6 +17,7 @@ from torch.nn import functional
 
 from tokenmill.kernels.cross_entropy import VocabularyRows
 from tokenmill.kernels.jit import apply
+from tokenmill.kernels.wide_matmul import add_matmul
 
 __all__ = ["CHUNK_VALUES", "log_probabilities"]
 
@@ -102,7 +103,9 @@ class _LogProbabilities(torch.autograd.Function):
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
         hidden, weight, labels = ctx.saved_tensors
         grad_hidden = torch.empty_like(hidden)
-        grad_weight = torch.zeros_like(weight) if ctx.needs_input_grad[1] else ctx.softmax.weight_gradient
+        grad_weight = ctx.softmax.weight_gradient
+        if ctx.needs_input_grad[1]:
+            grad_weight = torch.zeros_like(weight, dtype=torch.promote_types(weight.dtype, torch.float32))
         for part in reversed(ctx.softmax.chunks(hidden, weight)):
             slopes, ctx.slopes = ctx.slopes, None
             if slopes is None:
@@ -110,5 +113,5 @@ class _LogProbabilities(torch.autograd.Function):
             slopes = slopes.mul_(grad_outputs[0][part, None]).to(hidden.dtype)
             grad_hidden[part] = slopes @ weight
             if grad_weight is not None:
-                grad_weight.addmm_(slopes.T, hidden[part])
-        return grad_hidden, grad_weight if ctx.needs_input_grad[1] else None, None, None
+                add_matmul(grad_weight, slopes.T, hidden[part])
+        return grad_hidden, grad_weight.to(weight.dtype) if ctx.needs_input_grad[1] else None, None, None

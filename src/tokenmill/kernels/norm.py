@@ -15,6 +15,7 @@ from tokenmill.kernels.jit import (
     Value,
     apply,
     constexpr,
+    divide_up,
     jit,
     power_of_two,
     tl,
@@ -25,6 +26,7 @@ from tokenmill.kernels.jit import (
 __all__ = ["add_rms_norm", "add_rms_norm_reference", "rms_norm", "rms_norm_reference"]
 
 _MAX_COLUMNS = 16_384  # a row is held in registers
+_TILE_VALUES = 2048  # with one narrow row at a time, as of a head, a program would only wait for memory
 _PROGRAMS = 512  # of the backward pass: each adds up its rows' gradient of the weight
 
 
@@ -211,24 +213,26 @@ def _backward_kernel(
     width: Value,
     ADDS: constexpr,
     BLOCK: constexpr,
+    ROWS: constexpr,
 ) -> None:
     program, num_programs = tl.program_id(0), tl.num_programs(0)
     columns = tl.arange(0, BLOCK)
-    inside = columns < width
-    factor = tl.load(weight + columns, mask=inside, other=0.0).to(tl.float32)
-    grad_weight = tl.zeros([BLOCK], dtype=tl.float32)
-    for row in range(program, num_rows, num_programs):
-        places = tl.cast(row, tl.int64) * width + columns
-        scale = tl.load(scales + row)
+    factor = tl.load(weight + columns, mask=columns < width, other=0.0).to(tl.float32)[None, :]
+    grad_weight = tl.zeros([ROWS, BLOCK], dtype=tl.float32)
+    for first in range(program * ROWS, num_rows, num_programs * ROWS):
+        rows = tl.cast(first, tl.int64) + tl.arange(0, ROWS)[:, None]
+        places = rows * width + columns[None, :]
+        inside = (rows < num_rows) & (columns < width)[None, :]
+        scale = tl.load(scales + rows, mask=rows < num_rows, other=0.0)
         unit = tl.load(summed + places, mask=inside, other=0.0).to(tl.float32) * scale
         grad = tl.load(grad_normed + places, mask=inside, other=0.0).to(tl.float32)
         grad_weight += grad * unit
         grad *= factor
-        grad = scale * (grad - unit * (tl.sum(grad * unit, axis=0) / width))
+        grad = scale * (grad - unit * (tl.sum(grad * unit, axis=1)[:, None] / width))
         if ADDS:
             grad += tl.load(grad_summed + places, mask=inside, other=0.0).to(tl.float32)
         tl.store(grad_inputs + places, grad.to(grad_inputs.dtype.element_ty), mask=inside)
-    tl.store(grad_weights + program * width + columns, grad_weight, mask=inside)
+    tl.store(grad_weights + program * width + columns, tl.sum(grad_weight, axis=0), mask=columns < width)
 
 
 def _forward(
@@ -254,14 +258,16 @@ def _backward(ctx: Any, grad_normed: Tensor, grad_summed: Tensor | None) -> tupl
     """Gradients of the sum and of the weight."""
     summed, weight, scales = ctx.saved_tensors
     width, num_rows = summed.shape[-1], scales.shape[0]
-    programs, block = max(1, min(_PROGRAMS, num_rows)), power_of_two(width)
+    block = power_of_two(width)
+    tile_rows = max(1, _TILE_VALUES // block)
+    programs = max(1, min(_PROGRAMS, divide_up(num_rows, tile_rows)))
     grad_inputs = torch.empty_like(summed)
     grad_weights = torch.empty(programs, width, dtype=torch.float32, device=summed.device)
     grad_normed = grad_normed.contiguous()
     other = grad_normed if grad_summed is None else grad_summed.contiguous()
     _backward_kernel[(programs,)](
         grad_normed, other, summed, weight, scales, grad_inputs, grad_weights, num_rows, width,
-        ADDS=grad_summed is not None, BLOCK=block, num_warps=_num_warps(block),
+        ADDS=grad_summed is not None, BLOCK=block, ROWS=tile_rows, num_warps=_num_warps(block),
     )  # fmt: skip
     return grad_inputs, grad_weights.sum(dim=0).to(weight.dtype)
 

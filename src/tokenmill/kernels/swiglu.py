@@ -14,7 +14,7 @@ from torch.nn import functional
 from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_manual_backward, use_triton
 
-__all__ = ["swiglu", "swiglu_reference"]
+__all__ = ["scaled_swiglu", "swiglu", "swiglu_reference"]
 
 _BLOCK = 1024
 
@@ -58,6 +58,19 @@ def swiglu(gate: Tensor, up: Tensor) -> Tensor:
     return swiglu_reference(gate, up)
 
 
+def scaled_swiglu(gate: Tensor, up: Tensor, factors: Tensor) -> Tensor:
+    """Return ``swiglu`` of [R, F], with each row multiplied by one of ``factors`` [R, 1]."""
+    if use_triton(gate, up, factors) and gate.dtype == up.dtype:
+        return scaled_swiglu_triton(gate, up, factors)
+    return swiglu(gate, up) * factors.to(up.dtype)
+
+
+def scaled_swiglu_triton(gate: Tensor, up: Tensor, factors: Tensor) -> Tensor:
+    """The same in one kernel, which keeps nothing but its inputs."""
+    gated: Tensor = apply(_ScaledSwiGLU, gate.contiguous(), up.contiguous(), factors.contiguous())
+    return gated
+
+
 @jit
 def _forward_kernel(gate: Value, up: Value, outputs: Value, size: Value, BLOCK: constexpr) -> None:
     places = tl.program_id(0).to(tl.int64) * BLOCK + tl.arange(0, BLOCK)
@@ -81,6 +94,66 @@ def _backward_kernel(
     slope = share * (1.0 + x * (1.0 - share))
     tl.store(grad_gate + places, (grad * y * slope).to(kind), mask=inside)
     tl.store(grad_up + places, (grad * x * share).to(kind), mask=inside)
+
+
+@jit
+def _scaled_forward_kernel(
+    gate: Value, up: Value, factors: Value, outputs: Value, width: Value, BLOCK: constexpr
+) -> None:
+    row = tl.program_id(0).to(tl.int64)
+    columns = tl.program_id(1) * BLOCK + tl.arange(0, BLOCK)
+    places = row * width + columns
+    x = tl.load(gate + places, mask=columns < width, other=0.0).to(tl.float32)
+    y = tl.load(up + places, mask=columns < width, other=0.0).to(tl.float32)
+    result = x * tl.sigmoid(x) * y * tl.load(factors + row).to(tl.float32)
+    tl.store(outputs + places, result.to(outputs.dtype.element_ty), mask=columns < width)
+
+
+@jit
+def _scaled_backward_kernel(
+    grads: Value, gate: Value, up: Value, factors: Value, grad_gate: Value, grad_up: Value,
+    grad_factors: Value, width: Value, BLOCK: constexpr,
+) -> None:  # fmt: skip
+    row = tl.program_id(0).to(tl.int64)
+    factor = tl.load(factors + row).to(tl.float32)
+    total = tl.zeros([BLOCK], dtype=tl.float32)
+    for start in range(0, width, BLOCK):
+        columns = start + tl.arange(0, BLOCK)
+        places = row * width + columns
+        inside = columns < width
+        grad = tl.load(grads + places, mask=inside, other=0.0).to(tl.float32)
+        x = tl.load(gate + places, mask=inside, other=0.0).to(tl.float32)
+        y = tl.load(up + places, mask=inside, other=0.0).to(tl.float32)
+        share = tl.sigmoid(x)
+        total += grad * x * share * y
+        grad *= factor
+        slope = share * (1.0 + x * (1.0 - share))
+        tl.store(grad_gate + places, (grad * y * slope).to(grad_gate.dtype.element_ty), mask=inside)
+        tl.store(grad_up + places, (grad * x * share).to(grad_up.dtype.element_ty), mask=inside)
+    tl.store(grad_factors + row, tl.sum(total, axis=0).to(grad_factors.dtype.element_ty))
+
+
+class _ScaledSwiGLU(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, gate: Tensor, up: Tensor, factors: Tensor) -> Tensor:
+        ctx.save_for_backward(gate, up, factors)
+        outputs = torch.empty_like(gate)
+        num_rows, width = gate.shape
+        if num_rows:
+            grid = (num_rows, divide_up(width, _BLOCK))
+            _scaled_forward_kernel[grid](gate, up, factors, outputs, width, BLOCK=_BLOCK)
+        return outputs
+
+    @staticmethod
+    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, ...]:
+        inputs = ctx.saved_tensors
+        grads = tuple(map(torch.empty_like, inputs))
+        num_rows, width = inputs[0].shape
+        if num_rows:
+            _scaled_backward_kernel[(num_rows,)](
+                grad_outputs[0].contiguous(), *inputs, *grads, width, BLOCK=_BLOCK
+            )
+        return grads
 
 
 class _SwiGLUByHand(torch.autograd.Function):

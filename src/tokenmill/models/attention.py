@@ -29,6 +29,8 @@ Attend = Callable[..., Tensor]
 """Attention function: queries [B, N, S, D], keys and values [B, KVH, K, D] to [B, N, S, D].
 
 ``ScoreOptions``, if the model has any, are passed as the keyword ``options``."""
+PartRunner = Callable[..., Tensor]
+"""Calls a function of a block with the other arguments, perhaps without saving its activations."""
 SharedKeys = dict[bool, tuple[Tensor, Tensor]]
 """Whether blocks have the sliding window -> the keys and values [B, KVH, S, D] that they share."""
 
@@ -66,6 +68,10 @@ class ForwardContext:
     """Filled by the blocks that compute them."""
     per_layer_input: Tensor | None = None
     """[B, P, per_layer_size]: this block's own input, if it has one."""
+    recompute_mixer: PartRunner | None = None
+    """Runs the token mixer of a block that is recomputed in parts."""
+    recompute_activation: PartRunner | None = None
+    """Runs the activation function of its MLP or experts, and their last matmul."""
 
     def sequences(self, layer: int, num_positions: int) -> CachedSequences:
         """Return the cached sequences with their states in a recurrent layer; none without a cache."""
@@ -164,6 +170,11 @@ def head_parts(config: TransformerConfig, layer: int, layout: Layout, unit: int)
     units = unit * config.num_heads // num_kv_heads, unit
     queries, keys = (DimSlice(size=num_kv_heads * each, start=start * each, end=end * each) for each in units)
     return queries, keys
+
+
+def run_part(function: Callable[..., Tensor], *arguments: object) -> Tensor:
+    """Call a function: the ``PartRunner`` that recomputes nothing."""
+    return function(*arguments)
 
 
 def times(values: Tensor, factor: float) -> Tensor:

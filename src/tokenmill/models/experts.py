@@ -13,6 +13,7 @@ router; MegaBlocks (arXiv:2211.15841), no drops; DeepSeek-V3 (arXiv:2412.19437),
 bias and per sequence. Balance per batch is left out: it would depend on how ranks divide a batch.
 """
 
+import functools
 import math
 from dataclasses import dataclass, replace
 from typing import Any
@@ -23,11 +24,13 @@ from torch.nn import functional
 
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.grouped_mm import grouped_mm
-from tokenmill.kernels.swiglu import swiglu
+from tokenmill.kernels.swiglu import scaled_swiglu, swiglu
+from tokenmill.kernels.wide_matmul import wide_linear
+from tokenmill.models.attention import PartRunner, run_part, times
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.parameters import Initialiser, constant, replicated_in_region
 from tokenmill.parallel.collectives import all_reduce
-from tokenmill.parallel.expert_parallel import Exchange
+from tokenmill.parallel.expert_parallel import route
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import equal_part, expert_part
 from tokenmill.parallel.tensor_parallel import ColumnLinear, enter, leave
@@ -78,7 +81,7 @@ class Router(nn.Module):
         """Return gates [T, k], experts [T, k] int64, and the scalar auxiliary loss."""
         config = self._config
         exact = torch.promote_types(x_bsh.dtype, torch.float32)
-        logits_bse = functional.linear(x_bsh.to(exact), self.weight.to(exact)) * self._score_factor
+        logits_bse = times(wide_linear(x_bsh, self.weight), self._score_factor)
         if self.score_bias is not None:
             logits_bse = logits_bse + self.score_bias.to(exact)
         scores_bse = logits_bse.softmax(dim=-1) if config.score == "softmax" else logits_bse.sigmoid()
@@ -90,7 +93,7 @@ class Router(nn.Module):
         if self.gate_scales is not None:
             gates_bsk = gates_bsk * self.gate_scales.to(exact)[chosen_bsk]
         loss = self._loss(logits_bse, scores_bse, chosen_bsk)
-        return (gates_bsk * config.gate_scale).flatten(0, 1), chosen_bsk.flatten(0, 1), loss
+        return times(gates_bsk, config.gate_scale).flatten(0, 1), chosen_bsk.flatten(0, 1), loss
 
     def _top_experts(self, scores_bse: Tensor) -> Tensor:
         """Top-k experts [B, S, k] within each token's best groups."""
@@ -123,8 +126,9 @@ class Router(nn.Module):
         config, group = self._config, self._layout.cp
         num_experts = config.num_experts
         share_bse = scores_bse / scores_bse.sum(dim=-1, keepdim=True)
-        hits_be = functional.one_hot(chosen_bsk.flatten(1), num_experts).sum(dim=1).to(share_bse.dtype)
-        hits_be = all_reduce(hits_be, group)
+        chosen = chosen_bsk.flatten(1)
+        hits_be = chosen.new_zeros(len(chosen), num_experts).scatter_add_(1, chosen, torch.ones_like(chosen))
+        hits_be = all_reduce(hits_be.to(share_bse.dtype), group)
         seq_len = scores_bse.shape[1] * group.size
         load_be = hits_be * num_experts / (config.num_active * seq_len)
         return (load_be * share_bse.sum(dim=1)).sum()
@@ -202,49 +206,61 @@ class Experts(nn.Module):
             is_owner = self._layout.tp.rank == 0
             self.placements["down_bias"] = replace(last, sums=("tp",), is_owner=is_owner)
 
-    def _run_experts(self, rows: Tensor, exchange: Exchange) -> Tensor:
-        """Pass each row through its expert."""
-        ends = exchange.ends
+    def _run_experts(self, recompute: PartRunner, rows: Tensor, factors: Tensor, ends: Tensor) -> Tensor:
+        """Pass each row through its expert, and multiply it by the router's gate, of ``factors`` [R, 1]."""
         gate, up = (grouped_mm(rows, weight, ends) for weight in (self.gate, self.up))
         if self.gate_bias is None:
-            return grouped_mm(self._activation(gate, up), self.down, ends)
+            return recompute(self._activate_and_project, gate, up, factors, ends)
         indices = torch.arange(len(rows), device=rows.device, dtype=ends.dtype)
         expert_of_row = torch.searchsorted(ends, indices, right=True)
         gate, up = gate + self.gate_bias[expert_of_row], up + self.up_bias[expert_of_row]
-        share = 1 / self._layout.tp.size  # every rank adds the down bias, and their outputs are summed
-        return grouped_mm(self._activation(gate, up), self.down, ends) + self.down_bias[expert_of_row] * share
+        # Every tensor parallel rank adds the down bias, and their outputs are summed.
+        shares = (factors / self._layout.tp.size).to(rows.dtype)
+        weights = shares.new_zeros(len(rows), len(ends)).scatter(1, expert_of_row[:, None], shares)
+        return weights @ self.down_bias + recompute(self._activate_and_project, gate, up, factors, ends)
 
-    def _activation(self, gate: Tensor, up: Tensor) -> Tensor:
+    def _activate_and_project(self, gate: Tensor, up: Tensor, factors: Tensor, ends: Tensor) -> Tensor:
+        """The gates come before the matmul, so that their gradient does not need its wider results."""
         limit = self._config.swiglu_limit
         if self._config.activation == "gelu_tanh":
-            return functional.gelu(gate, approximate="tanh") * up
-        if not limit:
-            return swiglu(gate, up)
-        gate = gate.clamp(max=limit)
-        return gate * torch.sigmoid(_GATE_SLOPE * gate) * (up.clamp(-limit, limit) + 1)
+            inner = functional.gelu(gate, approximate="tanh") * up * factors.to(up.dtype)
+        elif limit:
+            gate = gate.clamp(max=limit)
+            inner = gate * torch.sigmoid(_GATE_SLOPE * gate) * (up.clamp(-limit, limit) + 1)
+            inner = inner * factors.to(up.dtype)
+        else:
+            inner = scaled_swiglu(gate, up, factors)
+        return grouped_mm(inner, self.down, ends)
 
-    def forward(self, x_bsh: Tensor, routed_bsh: Tensor | None = None) -> Tensor:
-        """Map [B, S, H] to [B, S, H], of the residual stream; the router reads ``routed_bsh``, if given."""
+    def forward(
+        self, x_bsh: Tensor, routed_bsh: Tensor | None = None, *, recompute: PartRunner = run_part
+    ) -> Tensor:
+        """Map [B, S, H] to [B, S, H], of the residual stream; the router reads ``routed_bsh``, if given.
+
+        ``recompute`` runs the routed experts' activation and last matmul.
+        """
         x_bsh = enter(x_bsh, self._layout)
         gates_tk, experts_tk, loss = self.router(
             x_bsh if routed_bsh is None else enter(routed_bsh, self._layout)
         )
         if self._config.capacity_factor is not None:
             experts_tk = self._within_capacity(experts_tk, x_bsh.shape[0])
-        exchange = Exchange(
+        # It comes first, so that a recomputation need not bring the routed results back.
+        shared_bsh = None if self.shared is None else self.shared(x_bsh)
+        mixed_th, counts = route(
+            x_bsh.flatten(0, 1),
+            gates_tk,
             experts_tk,
+            functools.partial(self._run_experts, recompute),
             num_experts=self._config.num_experts,
             group=self._layout.expert,
             drops=self._config.capacity_factor is not None,
         )
         if torch.is_grad_enabled():
-            self.counts += exchange.counts
-        rows = exchange.send(x_bsh.flatten(0, 1))
-        results_tkh = exchange.bring_back(self._run_experts(rows, exchange))
-        mixed_th = (results_tkh * gates_tk[..., None].to(results_tkh.dtype)).sum(dim=1)
+            self.counts += counts
         mixed_bsh = mixed_th.view_as(x_bsh)
-        if self.shared is not None:
-            mixed_bsh = mixed_bsh + self.shared(x_bsh)
+        if shared_bsh is not None:
+            mixed_bsh = mixed_bsh + shared_bsh
         if loss.requires_grad:
             mixed_bsh = _AuxiliaryLoss.apply(mixed_bsh, loss, self.loss_scale)  # type: ignore[no-untyped-call]
         return leave(mixed_bsh, self._layout)
@@ -275,7 +291,8 @@ class Experts(nn.Module):
             self.router.bias += self._config.bias_rate * (counts.mean() - counts).sign()
         entropy = -(share * share.clamp(min=1e-30).log()).sum()
         load = share * len(share)
-        return {"least": load.min().item(), "most": load.max().item(), "entropy": entropy.item()}
+        values = torch.stack([load.min(), load.max(), entropy]).tolist()
+        return dict(zip(("least", "most", "entropy"), values, strict=True))
 
 
 class _SharedExpert(nn.Module):

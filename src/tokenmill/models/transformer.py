@@ -27,8 +27,10 @@ from tokenmill.models.attention import (
     Attend,
     ForwardContext,
     KVCache,
+    PartRunner,
     SharedKeys,
     WithinDocuments,
+    run_part,
     times,
 )
 from tokenmill.models.experts import Experts
@@ -41,6 +43,7 @@ from tokenmill.models.stage_boundary import StageBoundary
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group, World, all_reduce
 from tokenmill.parallel.layout import Layout
+from tokenmill.parallel.linear import sink_of
 from tokenmill.parallel.parts import Chunk, equal_part, vocabulary_part
 from tokenmill.parallel.tensor_parallel import (
     ColumnLinear,
@@ -73,15 +76,18 @@ class MLP(nn.Module):
         self.up = ColumnLinear(width, channels, bias=bias)
         self.down = RowLinear(channels, width, layout, bias=bias)
 
-    def forward(self, x_bph: Tensor) -> Tensor:
-        """Map [B, P, H] to [B, P, H]."""
+    def forward(self, x_bph: Tensor, *, recompute: PartRunner = run_part) -> Tensor:
+        """Map [B, P, H] to [B, P, H]; ``recompute`` runs the activation and what follows it."""
+        layers = (self.up,) if self.gate is None else (self.gate, self.up)
+        return recompute(self._activate_and_project, *columns(x_bph, layers, entering=self._layout))
+
+    def _activate_and_project(self, first_bsf: Tensor, up_bsf: Tensor | None = None) -> Tensor:
         activation = _ACTIVATIONS[self._activation]
-        if self.gate is None:
-            inner_bsf = activation(*columns(x_bph, (self.up,), entering=self._layout))
+        if up_bsf is None:
+            inner_bsf = activation(first_bsf)
         else:
-            gate_bsf, up_bsf = columns(x_bph, (self.gate, self.up), entering=self._layout)
             is_fused = self._activation == "silu"
-            inner_bsf = swiglu(gate_bsf, up_bsf) if is_fused else activation(gate_bsf) * up_bsf
+            inner_bsf = swiglu(first_bsf, up_bsf) if is_fused else activation(first_bsf) * up_bsf
         result: Tensor = self.down(inner_bsf)
         return result
 
@@ -188,7 +194,7 @@ class DecoderBlock(nn.Module):
         return x_bph if self.scale is None else x_bph * self.scale
 
     def _add_layers(self, x_bph: Tensor, call: ForwardContext) -> Tensor:
-        mixed_bph = self._mix(x_bph, call)
+        mixed_bph = (call.recompute_mixer or run_part)(self._mix, x_bph, call)
         if call.wanted is not None:
             x_bph, mixed_bph = x_bph[:, call.wanted], mixed_bph[:, call.wanted]
         mixed_bph = times(mixed_bph, self._factor)
@@ -200,10 +206,12 @@ class DecoderBlock(nn.Module):
             normed_bph, x_bph = _add_and_norm(self.mlp_norm, mixed_bph, x_bph)
         else:
             normed_bph = x_bph = x_bph + mixed_bph
+        takes_runner = call.recompute_activation is not None and isinstance(self.mlp, (MLP, Experts))
+        options = {"recompute": call.recompute_activation} if takes_runner else {}
         if self.dense_mlp is None:
-            added_bph: Tensor = self.mlp(normed_bph)
+            added_bph: Tensor = self.mlp(normed_bph, **options)
         else:
-            routed_bph = self.mlp(self.experts_norm(x_bph), self.router_norm(x_bph))
+            routed_bph = self.mlp(self.experts_norm(x_bph), self.router_norm(x_bph), **options)
             added_bph = self.dense_end_norm(self.dense_mlp(normed_bph)) + self.experts_end_norm(routed_bph)
         if self.mlp_end_norm is not None:
             added_bph = self.mlp_end_norm(added_bph)
@@ -382,14 +390,19 @@ class Transformer(nn.Module):
         Returns:
             Scalar in at least float32, equal on all tensor parallel ranks.
         """
-        hidden_bsh = enter(hidden, self.layout)
+        return self.loss_of_rows(enter(hidden, self.layout).flatten(0, 1), labels.flatten(), z_loss=z_loss)
+
+    def loss_of_rows(self, hidden_th: Tensor, labels_t: Tensor, *, z_loss: float = 0.0) -> Tensor:
+        """Return ``loss`` for rows [T, H] that have entered the tensor parallel region."""
+        sink = sink_of(self.head_weight)
         return cross_entropy(
-            hidden_bsh.flatten(0, 1),
+            hidden_th,
             self.head_weight,
-            labels.flatten(),
+            labels_t,
             z_loss=z_loss,
             rows=self.head_rows,
             soft_cap=self.config.logit_soft_cap,
+            claim_gradient=sink.claim if sink else None,
         )
 
     def logits(self, hidden: Tensor) -> Tensor:

@@ -17,6 +17,7 @@ Papers: Megatron-LM (arXiv:1909.08053, section 3), functions f and g; sequence p
 (arXiv:2205.05198, section 4.2.2).
 """
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -26,15 +27,20 @@ from torch import Tensor
 from tokenmill.errors import ConfigError
 from tokenmill.parallel.collectives import (
     Group,
+    PendingCollective,
     all_gather,
     all_reduce,
-    all_to_all,
-    reduce_scatter,
     start_all_reduce,
+    start_all_to_all,
+    start_batched,
     start_reduce_scatter,
 )
+from tokenmill.parallel.devices import takes_gpu_paths
 
-__all__ = ["copy_in", "gather_seq", "sum_out"]
+__all__ = ["RowSwap", "copy_in", "gather_seq", "sum_out"]
+
+_MAX_BATCHED = 16
+"""Sequences that each get a collective; more would cost the host more than two copies cost the GPU."""
 
 
 def copy_in(inputs: Tensor, group: Group) -> Tensor:
@@ -91,8 +97,31 @@ def swap_rows(inputs: Tensor, group: Group, *, sent: Sequence[int], received: Se
     """Differentiable ``all_to_all``, with ``sent`` rows for and ``received`` rows from each rank: V → V."""
     if group.size == 1:
         return inputs
-    result: Tensor = _SwapRows.apply(inputs, group, sent, received)  # type: ignore[no-untyped-call]  # torch's
-    return result
+    return RowSwap([inputs], group, sent=sent, received=received).finish()[0]
+
+
+class RowSwap:
+    """``swap_rows`` of some tensors, which begins at once.
+
+    Work between the start and ``finish`` overlaps with it. So does that work's backward pass, since the
+    gradients start their way back at ``finish``, and are awaited at the start.
+    """
+
+    def __init__(
+        self, tensors: Sequence[Tensor], group: Group, *, sent: Sequence[int], received: Sequence[int]
+    ) -> None:
+        self._flight = _Flight(group, sent, received)
+        self._arriving = _StartSwap.apply(self._flight, *tensors)  # type: ignore[no-untyped-call]  # torch's
+
+    def finish(self) -> tuple[Tensor, ...]:
+        """Wait for the rows, and return them; call it once."""
+        arrived: tuple[Tensor, ...] = _FinishSwap.apply(self._flight, *self._arriving)  # type: ignore[no-untyped-call]  # torch's
+        self._arriving = ()
+        return arrived
+
+    def abandon(self) -> None:
+        """Wait for rows that nobody will read, so that their memory is free again."""
+        self._flight.wait()
 
 
 def start_leaving(partial: Tensor, group: Group, *, scatters: bool) -> Callable[[], Tensor]:
@@ -100,19 +129,10 @@ def start_leaving(partial: Tensor, group: Group, *, scatters: bool) -> Callable[
 
     Not differentiable, and ``partial`` is overwritten.
     """
-    if not scatters:
-        summed = partial.contiguous()
-        pending = start_all_reduce(summed, group)
-    else:
-        rows = partial.movedim(1, 0).contiguous()
-        summed = rows.new_empty((len(rows) // group.size, *rows.shape[1:]))
-        pending = start_reduce_scatter(rows, summed, group)
-
-    def wait() -> Tensor:
-        pending.wait()
-        return summed.movedim(0, 1).contiguous() if scatters else summed
-
-    return wait
+    if scatters:
+        return _start_sum_part(partial, group, 1)
+    summed = partial.contiguous()
+    return functools.partial(_await, start_all_reduce(summed, group), summed)
 
 
 class _CopyIn(torch.autograd.Function):
@@ -169,30 +189,90 @@ class _SplitSeq(torch.autograd.Function):
         return _gather(gradients[0], ctx.group, ctx.dim), None, None
 
 
-class _SwapRows(torch.autograd.Function):
+class _Flight:
+    """The all-to-alls of a ``RowSwap`` that are under way, in either direction."""
+
+    def __init__(self, group: Group, sent: Sequence[int], received: Sequence[int]) -> None:
+        self._group = group
+        self._sizes = (sent, received)
+        self._pending: list[PendingCollective] = []
+        self.gradients: tuple[Tensor, ...] = ()
+
+    def start(self, tensors: Sequence[Tensor], *, is_back: bool) -> tuple[Tensor, ...]:
+        sent, received = self._sizes[::-1] if is_back else self._sizes
+        started = [
+            start_all_to_all(each.contiguous(), self._group, sent=sent, received=received) for each in tensors
+        ]
+        self._pending = [pending for _, pending in started]
+        # A collective holds its output. If that were autograd's tensor, the graph would refer to itself.
+        return tuple(output.detach() for output, _ in started)
+
+    def wait(self) -> None:
+        while self._pending:
+            self._pending.pop(0).wait()
+
+
+class _StartSwap(torch.autograd.Function):
     @staticmethod
-    def forward(
-        ctx: Any, inputs: Tensor, group: Group, sent: Sequence[int], received: Sequence[int]
-    ) -> Tensor:
-        ctx.group, ctx.sent, ctx.received = group, sent, received
-        return all_to_all(inputs, group, sent=sent, received=received)
+    def forward(ctx: Any, flight: _Flight, *tensors: Tensor) -> tuple[Tensor, ...]:
+        ctx.flight = flight
+        return flight.start(tensors, is_back=False)
 
     @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None, None]:
-        back = all_to_all(gradients[0], ctx.group, sent=ctx.received, received=ctx.sent)
-        return back, None, None, None
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        ctx.flight.wait()
+        arrived = ctx.flight.gradients
+        ctx.flight.gradients = ()
+        return None, *arrived
+
+
+class _FinishSwap(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, flight: _Flight, *tensors: Tensor) -> tuple[Tensor, ...]:
+        ctx.flight = flight
+        flight.wait()
+        return tensors
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        # Autograd wants the shapes of the rows that arrived, so the real gradients go past it.
+        ctx.flight.gradients = ctx.flight.start(gradients, is_back=True)
+        return None, *gradients
 
 
 def _sum(inputs: Tensor, group: Group) -> Tensor:
     return all_reduce(inputs.clone(memory_format=torch.contiguous_format), group)
 
 
+def _is_batched(inputs: Tensor, dim: int) -> bool:
+    """Return whether each sequence gets a collective of its own, which saves two transposed copies."""
+    is_eager_gpu = not torch.compiler.is_compiling() and takes_gpu_paths(inputs.device)
+    return is_eager_gpu and dim == 1 and 1 < len(inputs) <= _MAX_BATCHED
+
+
 def _gather(inputs: Tensor, group: Group, dim: int) -> Tensor:
-    return all_gather(inputs.movedim(dim, 0), group).movedim(0, dim).contiguous()
+    if not _is_batched(inputs, dim):
+        return all_gather(inputs.movedim(dim, 0), group).movedim(0, dim).contiguous()
+    whole = inputs.new_empty((len(inputs), inputs.shape[1] * group.size, *inputs.shape[2:]))
+    return _await(start_batched(inputs.contiguous(), whole, group), whole)
 
 
 def _sum_part(inputs: Tensor, group: Group, dim: int) -> Tensor:
-    return reduce_scatter(inputs.movedim(dim, 0), group).movedim(0, dim).contiguous()
+    return _start_sum_part(inputs, group, dim)()
+
+
+def _start_sum_part(inputs: Tensor, group: Group, dim: int) -> Callable[[], Tensor]:
+    if _is_batched(inputs, dim):
+        part = inputs.new_empty((len(inputs), inputs.shape[1] // group.size, *inputs.shape[2:]))
+        return functools.partial(_await, start_batched(inputs.contiguous(), part, group), part)
+    rows = inputs.movedim(dim, 0).contiguous()
+    part = rows.new_empty((len(rows) // group.size, *rows.shape[1:]))
+    return functools.partial(_await, start_reduce_scatter(rows, part, group), part.movedim(0, dim))
+
+
+def _await(pending: PendingCollective, result: Tensor) -> Tensor:
+    pending.wait()
+    return result.contiguous()
 
 
 def _check_parts(inputs: Tensor, group: Group, dim: int) -> None:

@@ -214,6 +214,7 @@ class World:
                     world_size=mesh.world_size,
                     timeout=self._timeout,
                     device_id=device if device.type == "cuda" else None,
+                    pg_options=_nccl_options(self._timeout) if device.type == "cuda" else None,
                 )
         ranks = tuple(range(mesh.world_size))
         handle = distributed.group.WORLD if self._connected else None
@@ -286,6 +287,16 @@ class World:
             # after an error, a broken connection must not take the place of the cause
             with contextlib.suppress(RuntimeError) if kind else _as_gang_error(f"rank {self.rank} leaving"):
                 distributed.destroy_process_group()
+
+
+def _nccl_options(timeout: datetime.timedelta) -> Any:
+    """Return options that give NCCL's streams priority; groups that are split off inherit them.
+
+    Otherwise a matmul that is launched next may fill the GPU first, and nothing overlaps (pytorch#143890).
+    """
+    options = distributed.ProcessGroupNCCL.Options(is_high_priority_stream=True)  # type: ignore[attr-defined]  # torch exports it by *
+    options._timeout = timeout
+    return options
 
 
 def all_reduce(tensor: Tensor, group: Group, *, operation: str = "sum") -> Tensor:
@@ -370,18 +381,43 @@ def all_to_all(
 
     ``sent`` and ``received`` have the number of rows for and from each rank; by default they are equal.
     """
+    output, pending = start_all_to_all(tensor.contiguous(), group, sent=sent, received=received)
+    pending.wait()
+    return output
+
+
+def start_all_to_all(
+    tensor: Tensor, group: Group, *, sent: Sequence[int] | None, received: Sequence[int] | None
+) -> tuple[Tensor, PendingCollective]:
+    """Start an ``all_to_all`` of a contiguous tensor; neither it nor the result may be used before ``wait``."""
     rows = sum(received) if received is not None else tensor.shape[0]
     output = tensor.new_empty((rows, *tensor.shape[1:]))
     if group.size == 1:
-        return output.copy_(tensor)
-    inputs = tensor.contiguous()
+        output.copy_(tensor)
     to, source = (None if sizes is None else list(sizes) for sizes in (sent, received))
-    _begin(
+    return output, _begin(
         "all_to_all",
         group,
-        lambda: distributed.all_to_all_single(output, inputs, source, to, group=group.handle, async_op=True),
-    ).wait()
-    return output
+        lambda: distributed.all_to_all_single(output, tensor, source, to, group=group.handle, async_op=True),
+    )
+
+
+def start_batched(tensor: Tensor, output: Tensor, group: Group) -> PendingCollective:
+    """Start to all-gather [B, n, ...] into [B, ranks · n, ...], or to reduce-scatter the other way.
+
+    Each row has a collective of its own, and NCCL runs them all as one kernel. A single collective would need
+    transposed copies before and after it. Both tensors must be contiguous.
+    """
+    gathers = output.shape[1] > tensor.shape[1]
+    collective = _ALL_GATHER if gathers else _REDUCE_SCATTER
+
+    def coalesce() -> _Works:
+        with distributed.distributed_c10d._coalescing_manager(group.handle, async_ops=True) as manager:
+            for result, row in zip(output, tensor, strict=True):
+                collective(result, row, group=group.handle, async_op=True)
+        return _Works(manager.works)
+
+    return _begin("gather" if gathers else "reduce_scatter", group, coalesce)
 
 
 def start_send(tensor: Tensor, group: Group, *, to: int, tag: int = 0) -> PendingCollective:

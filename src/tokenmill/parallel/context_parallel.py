@@ -16,13 +16,14 @@ zigzag order: Llama 3 (arXiv:2407.21783), section 3.3.2.
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, Self
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
 from tokenmill.parallel.collectives import Group, PendingCollective, start_exchange
 from tokenmill.parallel.parts import local_ranges
+from tokenmill.parallel.ring_tiles import KeySpans, RingTiles, Tile, positions_of, span_tiles
 
 __all__ = [
     "BackwardKernel",
@@ -37,20 +38,6 @@ __all__ = [
 ]
 
 Pair = tuple[Tensor, Tensor]
-
-
-class KeySpans(Protocol):
-    """The contiguous key range that each query attends to: a named tuple of two [B, S] int32 tensors."""
-
-    @property
-    def first(self) -> Tensor:
-        """The first key of each query."""
-
-    @property
-    def end(self) -> Tensor:
-        """The key after its last one."""
-
-    def _replace(self, *, first: Tensor, end: Tensor) -> Self: ...
 
 
 class ForwardKernel(Protocol):
@@ -89,6 +76,8 @@ class Kernels:
     """[H], for each head the score of one more key, whose value is zero, that all queries attend to."""
     sinks_gradient: Callable[[Tensor, Pair, Tensor], Tensor] | None = None
     """Gradient of the sinks, from the output gradient, (out, lse) over all keys, and the sinks."""
+    merge: Callable[[Pair, Pair], None] | None = None
+    """Adds out and lse over further keys to those so far, in place; None: torch's operations do."""
 
 
 def local_positions(seq_len: int, group: Group, order: str) -> Tensor:
@@ -96,7 +85,7 @@ def local_positions(seq_len: int, group: Group, order: str) -> Tensor:
 
     See ``parts.local_ranges`` for ``order`` and the errors.
     """
-    return _positions(seq_len, group.size, group.rank, order, group.device)
+    return positions_of(seq_len, group.size, group.rank, order, group.device)
 
 
 def take_local(whole: Tensor, group: Group, order: str, *, dim: int = 1) -> Tensor:
@@ -112,7 +101,7 @@ def take_local(whole: Tensor, group: Group, order: str, *, dim: int = 1) -> Tens
 def join_parts(parts: Sequence[Tensor], order: str, *, dim: int = 1) -> Tensor:
     """The whole sequences from the parts of all ranks, in order of rank: undoes ``take_local``."""
     size, length = len(parts), parts[0].shape[dim]
-    positions = [_positions(size * length, size, rank, order, parts[0].device) for rank in range(size)]
+    positions = [positions_of(size * length, size, rank, order, parts[0].device) for rank in range(size)]
     return torch.cat(list(parts), dim=dim).index_select(dim, torch.cat(positions).argsort())
 
 
@@ -124,7 +113,7 @@ def ring_attention(
     kernels: Kernels,
     *,
     order: str = "zigzag",
-    spans: KeySpans | None = None,
+    spans: KeySpans | RingTiles | None = None,
 ) -> Tensor:
     """Causal attention over sequences that are sharded over the ranks of a group.
 
@@ -139,7 +128,8 @@ def ring_attention(
         kernels: attention over a block of keys.
         order: how the sequences are divided, ``zigzag`` or ``contiguous``.
         spans: keys that each of this rank's queries attends to, in global positions, for documents and
-            windows: it must attend to itself and to nothing after it; None: to all before it.
+            windows: it must attend to itself and to nothing after it; None: to all before it. Or the tiles
+            that ``ring_tiles`` has made of them.
 
     Returns:
         [B, H, S, D] in the dtype of the query.
@@ -149,17 +139,10 @@ def ring_attention(
         GangError: a rank is lost.
     """
     local_ranges(query.shape[2] * group.size, group.size, group.rank, order)
-    ring = _Ring(group, kernels, order, query.shape[2], spans)
+    tiles = spans if isinstance(spans, RingTiles) else span_tiles(query.shape[2], group, order, spans)
+    ring = _Ring(group, kernels, tiles)
     result: Tensor = _RingAttention.apply(query, key, value, kernels.sinks, ring)  # type: ignore[no-untyped-call]  # torch's
     return result
-
-
-class _Tile(NamedTuple):
-    """The queries and keys of one turn."""
-
-    queries: slice
-    keys: slice
-    options: dict[str, Any]
 
 
 @dataclass(frozen=True)
@@ -168,47 +151,22 @@ class _Ring:
 
     group: Group
     kernels: Kernels
-    order: str
-    length: int
-    spans: KeySpans | None
-
-    def tile(self, turn: int) -> _Tile | None:
-        """The queries and keys of a turn; None if every key comes after every query."""
-        rank, source = self.group.rank, (self.group.rank - turn) % self.group.size
-        everything, half = slice(0, self.length), self.length // 2
-        if source == rank:
-            return self._make_tile(everything, everything, source)
-        if self.order == "contiguous":
-            return self._make_tile(everything, everything, source) if source < rank else None
-        if source < rank:  # its second chunk comes after both of ours
-            return self._make_tile(everything, slice(0, half), source)
-        # our first chunk comes before both of its chunks
-        return self._make_tile(slice(half, self.length), everything, source)
-
-    def _make_tile(self, queries: slice, keys: slice, source: int) -> _Tile:
-        if self.spans is None:
-            return _Tile(queries, keys, {"causal": source == self.group.rank})
-        size = self.group.size
-        positions = _positions(self.length * size, size, source, self.order, self.group.device)[keys]
-        first, end = (
-            torch.searchsorted(positions, bound[:, queries].contiguous().long()).int()
-            for bound in (self.spans.first, self.spans.end)
-        )
-        return _Tile(queries, keys, {"mask": self.spans._replace(first=first, end=end)})
+    tiles: RingTiles
 
     def exchange(self, sent: Sequence[Tensor]) -> "_Exchange":
-        """Start to send tensors to the next rank and to receive those of the previous one."""
+        """Start to send results of ``_by_token`` to the next rank, and to receive those of the previous one."""
         size, rank = self.group.size, self.group.rank
         received = [torch.empty_like(tensor) for tensor in sent]
         to, source = (rank + 1) % size, (rank - 1) % size
-        return _Exchange(sent, received, start_exchange(sent, received, self.group, to=to, source=source))
+        leaving, arriving = ([each.transpose(1, 2) for each in tensors] for tensors in (sent, received))
+        return _Exchange(sent, received, start_exchange(leaving, arriving, self.group, to=to, source=source))
 
-    def turns(self, key: Tensor, value: Tensor) -> Iterator[tuple[int, list[Tensor]]]:
-        """Yield each turn with its keys and values, while the next ones are in flight."""
-        current = [key.contiguous(), value.contiguous()]
+    def turns(self, key: Tensor, value: Tensor) -> Iterator[tuple[Sequence[Tile], list[Tensor]]]:
+        """Yield each turn's tiles with its keys and values, while the next ones are in flight."""
+        current = [_by_token(key), _by_token(value)]
         for turn in range(self.group.size):
             incoming = None if turn == self.group.size - 1 else self.exchange(current)
-            yield turn, current
+            yield self.tiles.turns[turn], current
             if incoming is not None:
                 current = incoming.wait()
 
@@ -233,17 +191,16 @@ class _RingAttention(torch.autograd.Function):
         ctx: Any, query: Tensor, key: Tensor, value: Tensor, sinks: Tensor | None, ring: _Ring
     ) -> Tensor:
         exact = torch.promote_types(query.dtype, torch.float32)
-        out = torch.zeros(query.shape, dtype=exact, device=query.device)
+        out = _zeros_by_token(query, exact)
         lse = torch.full(query.shape[:3], float("-inf"), dtype=exact, device=query.device)
         if sinks is not None:
             lse.copy_(sinks[:, None])
-        for turn, (keys, values) in ring.turns(key, value):
-            tile = ring.tile(turn)
-            if tile is not None:
-                part = ring.kernels.forward(
-                    query[:, :, tile.queries], keys[:, :, tile.keys], values[:, :, tile.keys], **tile.options
-                )
-                _merge((out[:, :, tile.queries], lse[:, :, tile.queries]), part)
+        merge = ring.kernels.merge or _merge
+        for tiles, current in ring.turns(key, value):
+            for tile in tiles:
+                keys, values = map(tile.of_keys, current)
+                part = ring.kernels.forward(tile.of_queries(query), keys, values, **tile.options)
+                merge((tile.of_queries(out), tile.of_queries(lse)), part)
         result = out.to(query.dtype)
         ctx.ring = ring
         ctx.save_for_backward(query, key, value, result, lse, sinks)
@@ -254,29 +211,22 @@ class _RingAttention(torch.autograd.Function):
         query, key, value, out, lse, sinks = ctx.saved_tensors
         ring: _Ring = ctx.ring
         exact = lse.dtype
-        grad_query = torch.zeros(query.shape, dtype=exact, device=query.device)
+        grad_query = _zeros_by_token(query, exact)
         incoming: _Exchange | None = None
-        for turn, (keys, values) in ring.turns(key, value):
-            tile = ring.tile(turn)
-            partials: tuple[Tensor, ...] = ()
-            if tile is not None:
-                queries = tile.queries
+        for tiles, current in ring.turns(key, value):
+            found = []
+            for tile in tiles:
+                grad_out, queries, outs, lses = map(tile.of_queries, (gradients[0], query, out, lse))
+                keys, values = map(tile.of_keys, current)
                 partials = ring.kernels.backward(
-                    gradients[0][:, :, queries],
-                    query[:, :, queries],
-                    keys[:, :, tile.keys],
-                    values[:, :, tile.keys],
-                    (out[:, :, queries], lse[:, :, queries]),
-                    **tile.options,
+                    grad_out, queries, keys, values, (outs, lses), **tile.options
                 )
-                grad_query[:, :, queries] += partials[0]
-            if incoming is None:
-                grad_kv = [each.new_zeros(each.shape, dtype=exact) for each in (keys, values)]
-            else:
-                grad_kv = incoming.wait()
-            if tile is not None:
-                for sums, partial in zip(grad_kv, partials[1:], strict=True):
-                    sums[:, :, tile.keys] += partial
+                tile.of_queries(grad_query).add_(partials[0])
+                found.append((tile, *partials[1:]))
+            grad_kv = incoming.wait() if incoming else [_zeros_by_token(each, exact) for each in current]
+            for tile, of_keys, of_values in found:
+                tile.of_keys(grad_kv[0]).add_(of_keys)
+                tile.of_keys(grad_kv[1]).add_(of_values)
             incoming = ring.exchange(grad_kv)
         assert incoming is not None
         grad_key, grad_value = incoming.wait()
@@ -285,6 +235,15 @@ class _RingAttention(torch.autograd.Function):
         if sinks is not None and ring.kernels.sinks_gradient is not None:
             grad_sinks = ring.kernels.sinks_gradient(gradients[0], (out, lse), sinks)
         return *grads, grad_sinks, None
+
+
+def _by_token(tensor: Tensor) -> Tensor:
+    """Return [B, H, S, D] with the memory of [B, S, H, D], in which projections and kernels have it."""
+    return tensor.transpose(1, 2).contiguous().transpose(1, 2)
+
+
+def _zeros_by_token(like: Tensor, dtype: torch.dtype) -> Tensor:
+    return like.new_zeros(like.transpose(1, 2).shape, dtype=dtype).transpose(1, 2)
 
 
 def _merge(whole: Pair, part: Pair) -> None:
@@ -296,8 +255,3 @@ def _merge(whole: Pair, part: Pair) -> None:
     out.mul_((lse - shared).exp_()[..., None])
     out.addcmul_((part[1].to(lse.dtype) - shared).exp_()[..., None], part[0].to(out.dtype))
     lse.copy_(merged)
-
-
-def _positions(seq_len: int, size: int, rank: int, order: str, device: torch.device) -> Tensor:
-    ranges = local_ranges(seq_len, size, rank, order)
-    return torch.cat([torch.arange(start, end, device=device) for start, end in ranges])

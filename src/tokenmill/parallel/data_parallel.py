@@ -6,6 +6,7 @@
 
 A bucket is laid out as [part][parameter][rows]: one part, or with ``shard`` one for every rank of the group,
 which then gets the sum of its own rows alone and updates those (ZeRO-1, arXiv:1910.02054, section 5.1).
+On a GPU a large matrix has a bucket of its own, which is then laid out like the matrix; see ``linear``.
 
 Sums, never means: the loss is divided by the number of valid tokens of the whole global batch beforehand, so
 ranks with fewer valid tokens weigh less, as they must.
@@ -30,8 +31,10 @@ from tokenmill.parallel.collectives import (
     start_all_reduce,
     start_reduce_scatter,
 )
+from tokenmill.parallel.devices import has_wide_matmuls, takes_gpu_paths
 from tokenmill.parallel.layout import Layout, Placement
-from tokenmill.parallel.parts import RankOf, Ranks, divide
+from tokenmill.parallel.linear import GradientSink, GradientTarget
+from tokenmill.parallel.parts import RankOf, Ranks, divide, has_own_bucket
 
 __all__ = ["GradientBuckets", "ParameterRows", "finish_step"]
 
@@ -110,6 +113,11 @@ def bucket_slots(parameters: Mapping[str, nn.Parameter], parts: Ranks) -> tuple[
         )
         offset += max_rows * (parameter.numel() // parameter.shape[dim])
     return slots, offset
+
+
+def fills_bucket(parameter: Tensor, parts: Ranks) -> bool:
+    """Return whether a matrix gets a bucket of its own, which matmuls and collectives use without a copy."""
+    return takes_gpu_paths(parameter.device) and has_own_bucket(tuple(parameter.shape), parts.size)
 
 
 def _divided_dim(parameter: Tensor, parts: Ranks) -> int:
@@ -196,7 +204,12 @@ class GradientBuckets:
         self._counted: dict[str, Tensor] = {}
         self._handles: list[Any] = []
         self._slots: dict[str, BucketSlot] = {}
+        self._is_in_step = False
         self._allocate()
+        for name, parameter in self.parameters.items():
+            can_add = parameter.dtype == _exact(parameter) or has_wide_matmuls(parameter.device)
+            if can_add and fills_bucket(parameter, self._parts(name)):
+                GradientSink(parameter, name, self._find_target)
         self.rows = {name: self._rows(name) for name in self.parameters if not self._is_alias(name)}
 
     def _allocate(self) -> None:
@@ -207,8 +220,19 @@ class GradientBuckets:
             register: Any = parameter.register_post_accumulate_grad_hook
             self._handles.append(register(_Hook(self, name)))
 
+    def _parts(self, name: str) -> Ranks:
+        """Return the ranks that each have a part of a parameter's bucket."""
+        return self.group(name) if self._shard else RankOf(1)
+
+    def _find_target(self, name: str) -> GradientTarget | None:
+        if not self._is_in_step:
+            return None
+        flat = self._bucket_of[name].flat
+        return self.gradients[name] if len(flat) == 1 else flat.view_as(self.parameters[name]), True
+
     def start_step(self) -> None:
         """Set all gradients to zero."""
+        self._is_in_step = True
         self._is_last, self._next = False, 0
         for bucket in self._buckets:
             if not (memory := bucket.flat.untyped_storage()).nbytes():
@@ -228,14 +252,13 @@ class GradientBuckets:
 
     def receive(self, name: str, parameter: Tensor) -> None:
         """Take over the gradient that backward has just finished; called by the parameter's hook."""
-        assert parameter.grad is not None
         bucket = self._bucket_of[name]
-        if len(bucket.flat) == 1:  # a GPU would add the repeated rows of a sparse gradient in any order
-            self.gradients[name].add_(
-                parameter.grad.coalesce() if parameter.grad.is_sparse else parameter.grad
-            )
-        else:
-            for region, rows in bucket.slots[name].pairs(bucket.flat, parameter.grad):
+        grad = parameter.grad  # None if a matmul has added it already
+        if grad is not None and len(bucket.flat) == 1:
+            # a GPU would add the repeated rows of a sparse gradient in any order
+            self.gradients[name].add_(grad.coalesce() if grad.is_sparse else grad)
+        elif grad is not None:
+            for region, rows in bucket.slots[name].pairs(bucket.flat, grad):
                 region.add_(rows)
         parameter.grad = None
         if self._is_last:
@@ -252,6 +275,7 @@ class GradientBuckets:
 
     def wait(self) -> None:
         """Send the buckets that are left, then wait for all; the first half of ``finish_step``."""
+        self._is_in_step = False
         for bucket in self._buckets[self._next :]:  # a parameter without a gradient keeps its bucket open
             bucket.launch()
         self._next = len(self._buckets)
@@ -298,6 +322,7 @@ class GradientBuckets:
 
     def close(self) -> None:
         """Take the hooks off the parameters."""
+        self._is_in_step = False
         for handle in self._handles:
             handle.remove()
 
@@ -327,6 +352,9 @@ class GradientBuckets:
         closed: list[list[str]] = []
         order = list(reversed(self.parameters))  # the backward pass ends with the first
         for name in order:
+            if self._shard and fills_bucket(self.parameters[name], self._parts(name)):
+                closed.append([name])
+                continue
             batch = open_batches[self.placements[name].is_expert, self.parameters[name].dtype]
             if batch and sum(self._num_bytes(each) for each in (*batch, name)) > self._limit(name):
                 closed.append(batch.copy())
@@ -346,7 +374,7 @@ class GradientBuckets:
 
     def _bucket(self, names: Sequence[str]) -> _Bucket:
         group = self.group(names[0])
-        parts: Ranks = group if self._shard else RankOf(1)
+        parts = self._parts(names[0])
         slots, size = bucket_slots({name: self.parameters[name] for name in names}, parts)
         first = self.parameters[names[0]]
         flat = torch.zeros(parts.size, size, dtype=_exact(first), device=first.device)

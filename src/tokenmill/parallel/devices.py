@@ -14,11 +14,14 @@ __all__ = [
     "cpu_has_bfloat16",
     "describe",
     "dtype_name",
+    "has_wide_matmuls",
     "install_command",
+    "takes_gpu_paths",
     "threads",
 ]
 
 DTYPES = {"float64": torch.float64, "float32": torch.float32, "bfloat16": torch.bfloat16}
+GPU_PATH_DEVICES = {"cuda"}
 _AMPERE = 8
 """First major compute capability whose tensor cores take bfloat16."""
 
@@ -77,6 +80,20 @@ def choose_dtype(name: str, device: torch.device) -> torch.dtype:
     if name not in DTYPES:
         raise ConfigError("unknown dtype", where="dtype", expected=", ".join(["auto", *DTYPES]), got=name)
     return DTYPES[name]
+
+
+def takes_gpu_paths(device: torch.device) -> bool:
+    """Return whether a training arranges its buckets and messages for the speed of a GPU.
+
+    The results differ only by rounding. Tests of parity add ``cpu`` to ``GPU_PATH_DEVICES``.
+    """
+    return device.type in GPU_PATH_DEVICES
+
+
+def has_wide_matmuls(device: torch.device) -> bool:
+    """Return whether torch's matmuls of bfloat16 can write float32 there."""
+    is_nvidia = device.type == "cuda" and not torch.version.hip
+    return is_nvidia and torch.cuda.get_device_capability(device)[0] >= _AMPERE
 
 
 def cpu_has_bfloat16() -> bool:

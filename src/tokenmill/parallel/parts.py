@@ -23,6 +23,8 @@ __all__ = [
 ]
 
 Shape = tuple[int, ...]
+MIN_OWN_BUCKET_VALUES = 1 << 18
+"""For each rank: a message of a smaller matrix alone would be mostly latency."""
 MAX_ROUND_VALUES = 1 << 26
 """Values of whole matrices that Muon gathers on a rank in a round; a larger matrix has a round to itself."""
 _VOCABULARY_UNIT = 64
@@ -205,3 +207,9 @@ def local_ranges(seq_len: int, size: int, rank: int, order: str) -> list[tuple[i
             fix="change seq_len or cp, or use context_order contiguous",
         )
     return [(chunk * length, (chunk + 1) * length) for chunk in chunks]
+
+
+def has_own_bucket(shape: Shape, num_ranks: int) -> bool:
+    """Return whether a parameter that some GPUs shard is a large matrix, of which each has as many rows."""
+    is_large = len(shape) == 2 and shape[0] * shape[1] >= MIN_OWN_BUCKET_VALUES * num_ranks
+    return is_large and shape[0] % num_ranks == 0

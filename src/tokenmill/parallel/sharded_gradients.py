@@ -7,7 +7,7 @@ One unit is in flight while the backward pass works on the next.
 """
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 import torch
@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from tokenmill.parallel.collectives import Group, PendingCollective, start_all_reduce, start_reduce_scatter
 from tokenmill.parallel.data_parallel import GradientBuckets, ParameterRows, bucket_slots
 from tokenmill.parallel.layout import Layout, Placement
+from tokenmill.parallel.linear import GradientTarget
 from tokenmill.parallel.sharded_weights import ShardedWeights, ShardGroups, buckets_by_unit
 
 __all__ = ["ShardedGradients"]
@@ -32,13 +33,27 @@ class _UnitBucket:
         self._flat: Tensor | None = None
         self._arriving: tuple[Tensor, PendingCollective] | None = None
 
+    def claim(self) -> GradientTarget:
+        """Return the bucket of a single matrix, for a matmul to write or add to."""
+        [slot] = self.slots.values()
+        has_sum = self._flat is not None
+        if self._flat is None:
+            self._flat = self.own.new_empty(self._shards.size, len(self.own))
+        return self._flat.view(slot.parameter.shape), has_sum
+
     def pack(self) -> None:
-        self._flat = self.own.new_zeros(self._shards.size, len(self.own))
-        for slot in self.slots.values():
-            if slot.parameter.grad is not None:  # an expert without tokens has none
-                for region, rows in slot.pairs(self._flat, slot.parameter.grad):
-                    region.copy_(rows)
-                slot.parameter.grad = None
+        # A parameter has no gradient if it is unused, or if a matmul has written it into the bucket.
+        found = [(slot, grad) for slot in self.slots.values() if (grad := slot.parameter.grad) is not None]
+        store: Callable[[Tensor, Tensor], Tensor] = Tensor.add_
+        if self._flat is None:
+            store = Tensor.copy_
+            self._flat = self.own.new_empty(self._shards.size, len(self.own))
+            if sum(grad.numel() for _, grad in found) < self._flat.numel():
+                self._flat.zero_()
+        for slot, grad in found:
+            for region, rows in slot.pairs(self._flat, grad):
+                store(region, rows)
+            slot.parameter.grad = None
 
     def send(self) -> None:
         if self._flat is not None and self._arriving is None:
@@ -83,20 +98,31 @@ class ShardedGradients(GradientBuckets):
         self._groups, self._weights = groups, weights
         self._units: dict[str, list[_UnitBucket]] = defaultdict(list)
         self._all: list[_UnitBucket] = []
+        self._by_name: dict[str, _UnitBucket] = {}
         self._in_flight: list[_UnitBucket] = []
         super().__init__(parameters, placements, layout, shard=True, tied=tied)
 
     def _allocate(self) -> None:
-        for unit, is_expert, members in buckets_by_unit(self.parameters, self.placements, _exact):
+        for unit, is_expert, members in buckets_by_unit(
+            self.parameters, self.placements, _exact, self._groups
+        ):
             bucket = _UnitBucket(members, self._groups.shards[is_expert], self._groups.replicas[is_expert])
             self._units[unit].append(bucket)
             self._all.append(bucket)
+            self._by_name |= dict.fromkeys(members, bucket)
             self._slots |= bucket.slots
             self.gradients |= {name: slot.own(bucket.own) for name, slot in bucket.slots.items()}
+
+    def _parts(self, name: str) -> Group:
+        return self._groups.shards[self.placements[name].is_expert]
+
+    def _find_target(self, name: str) -> GradientTarget | None:
+        return self._by_name[name].claim() if self._is_in_step else None
 
     def start_step(self) -> None:
         """Set all gradients to zero."""
         self._is_last = False
+        self._is_in_step = True
         for bucket in self._all:
             if not (memory := bucket.own.untyped_storage()).nbytes():
                 memory.resize_(bucket.own.nbytes)
@@ -130,6 +156,7 @@ class ShardedGradients(GradientBuckets):
 
     def wait(self) -> None:
         """Wait for the sums over the replicas; the first half of ``finish_step``."""
+        self._is_in_step = False
         assert all(parameter.grad is None for parameter in self.parameters.values()), "a pass without units"
         for pending in [bucket.sum_replicas() for bucket in self._all]:
             pending.wait()

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from tokenmill.parallel.collectives import Group, PendingCollective, World, alone, start_all_gather
-from tokenmill.parallel.data_parallel import bucket_slots
+from tokenmill.parallel.data_parallel import bucket_slots, fills_bucket
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape
 
@@ -88,12 +88,18 @@ def buckets_by_unit(
     parameters: Mapping[str, nn.Parameter],
     placements: Mapping[str, Placement],
     dtype_of: Callable[[Tensor], torch.dtype],
+    groups: ShardGroups | None = None,
 ) -> Iterator[tuple[str, bool, dict[str, nn.Parameter]]]:
-    """Unit, whether they are experts, and the parameters of each set that one collective can carry."""
+    """Yield the unit of each bucket, whether it holds experts, and the parameters that share its collective.
+
+    With the ``groups`` that shard them, large matrices on a GPU each get a bucket.
+    """
     for unit, names in units_of(parameters).items():
-        kinds: dict[tuple[bool, torch.dtype], dict[str, nn.Parameter]] = defaultdict(dict)
+        kinds: dict[tuple[bool, torch.dtype | str], dict[str, nn.Parameter]] = defaultdict(dict)
         for name in names:
-            kinds[placements[name].is_expert, dtype_of(parameters[name])][name] = parameters[name]
+            is_expert = placements[name].is_expert
+            is_alone = groups is not None and fills_bucket(parameters[name], groups.shards[is_expert])
+            kinds[is_expert, name if is_alone else dtype_of(parameters[name])][name] = parameters[name]
         for (is_expert, _), members in kinds.items():
             yield unit, is_expert, members
 
@@ -106,19 +112,25 @@ class _ResidentBucket:
         self._group, self._dtype = group, next(iter(parameters.values())).dtype
         self._arriving: tuple[Tensor, PendingCollective] | None = None
         self._is_whole = True
+        # A matrix that fills the bucket is gathered where it is used.
+        self._is_direct = all(fills_bucket(each, group) for each in parameters.values())
 
     def rows(self, name: str) -> Tensor:
         slot = self.slots[name]
         return slot.rows()[slot.start : slot.end]
 
     def start(self) -> None:
-        if not self._is_whole and self._arriving is None:
+        if self._is_whole or self._arriving is not None:
+            return
+        if self._is_direct:
+            buffer = self._target(*self.slots)
+        else:
             buffer = torch.empty(self._group.size, self._size, dtype=self._dtype, device=self._group.device)
-            self._arriving = buffer, start_all_gather(self._own(), buffer.view(-1), self._group)
+        self._arriving = buffer, start_all_gather(self._own(), buffer.view(-1), self._group)
 
     def finish(self) -> None:
         self.start()
-        if (buffer := self._arrived()) is not None:
+        if (buffer := self._arrived()) is not None and not self._is_direct:
             for name, slot in self.slots.items():
                 for region, rows in slot.pairs(buffer, self._target(name)):
                     rows.copy_(region)
@@ -136,6 +148,7 @@ class _ResidentBucket:
             return None
         (buffer, pending), self._arriving = self._arriving, None
         pending.wait()
+        self._is_whole = self._is_direct
         return buffer
 
     def _own(self) -> Tensor:
@@ -222,7 +235,9 @@ class ShardedWeights:
         self._bucket_of: dict[str, _ResidentBucket] = {}
         self._is_pinned = False
         kind = _ResidentBucket if is_resident else _ShardedBucket
-        for unit, is_expert, members in buckets_by_unit(parameters, placements, lambda each: each.dtype):
+        for unit, is_expert, members in buckets_by_unit(
+            parameters, placements, lambda each: each.dtype, groups
+        ):
             self._units[unit].append(kind(members, groups.shards[is_expert]))
             self._bucket_of |= dict.fromkeys(members, self._units[unit][-1])
 

@@ -21,6 +21,7 @@ from torch.nn import functional
 from tokenmill.parallel.autograd_collectives import copy_in, gather_seq, scatter_seq, start_leaving, sum_out
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.layout import Layout, Placement
+from tokenmill.parallel.linear import Matmuls, OwnMatmuls, linear, sink_of, weight_gradients
 from tokenmill.parallel.parts import DimSlice, Shape, vocabulary_part
 
 __all__ = [
@@ -80,7 +81,25 @@ def leave(partial: Tensor, layout: Layout) -> Tensor:
     return sum_out(partial, layout.tp)
 
 
-class ColumnLinear(nn.Module):
+class _Linear(nn.Module):
+    """A rank's piece of a matrix.
+
+    Attributes:
+        matmuls: compute the passes of a training, for example in FP8; None: torch's own.
+    """
+
+    weight: nn.Parameter
+    matmuls: Matmuls | None = None
+
+    def _multiply(self, inputs: Tensor, bias: Tensor | None) -> Tensor:
+        is_training = torch.is_grad_enabled() and not torch.compiler.is_compiling()
+        if not is_training or (self.matmuls is None and (bias is not None or not sink_of(self.weight))):
+            return functional.linear(inputs, self.weight, bias)
+        outputs = linear(inputs, self.weight, self.matmuls or OwnMatmuls())
+        return outputs if bias is None else outputs + bias
+
+
+class ColumnLinear(_Linear):
     """A matrix of which a rank makes some outputs: x Wᵀ + b, R → V.
 
     Args:
@@ -105,7 +124,7 @@ class ColumnLinear(nn.Module):
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Map [..., in_features] to [..., rows here]."""
-        return functional.linear(inputs, self.weight, self.bias)
+        return self._multiply(inputs, self.bias)
 
 
 def columns(
@@ -125,23 +144,28 @@ def columns(
         [..., rows here] of each.
     """
     is_plain = all(type(layer) is ColumnLinear and layer.bias is None for layer in layers)
-    if torch.compiler.is_compiling() or not is_plain:
+    if torch.compiler.is_compiling() or not is_plain or len({layer.matmuls for layer in layers}) > 1:
         inputs = inputs if entering is None else enter(inputs, entering)
         return tuple(layer(inputs) for layer in layers)
     entering = entering if entering and entering.tp.size > 1 else None
     weights = (layer.weight for layer in layers)
-    results: tuple[Tensor, ...] = _Columns.apply(inputs, entering, *weights)  # type: ignore[no-untyped-call]  # torch's
+    matmuls = (layers[0].matmuls if torch.is_grad_enabled() else None) or OwnMatmuls()
+    results: tuple[Tensor, ...] = _Columns.apply(inputs, entering, matmuls, *weights)  # type: ignore[no-untyped-call]  # torch's
     return results
 
 
 class _Columns(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, inputs: Tensor, entering: Layout | None, *weights: Tensor) -> tuple[Tensor, ...]:
+    def forward(
+        ctx: Any, inputs: Tensor, entering: Layout | None, matmuls: Matmuls, *weights: Tensor
+    ) -> tuple[Tensor, ...]:
         ctx.entering = entering
+        ctx.matmuls = matmuls
+        ctx.sinks = [sink_of(weight) for weight in weights]
         inputs = inputs if entering is None else enter(inputs, entering)
         rows = inputs.flatten(0, -2)
         ctx.save_for_backward(rows, *weights)
-        return tuple(torch.mm(rows, weight.t()).view(*inputs.shape[:-1], -1) for weight in weights)
+        return tuple(each.view(*inputs.shape[:-1], -1) for each in matmuls.outputs(rows, weights))
 
     @staticmethod
     @once_differentiable
@@ -150,19 +174,15 @@ class _Columns(torch.autograd.Function):
         grads = [grad.flatten(0, -2) for grad in grad_outputs]
         grad_inputs: Tensor | None = None
         if ctx.needs_input_grad[0]:
-            grad_inputs = torch.mm(grads[0], weights[0])
-            for grad, weight in zip(grads[1:], weights[1:], strict=True):
-                torch.addmm(grad_inputs, grad, weight, out=grad_inputs)  # which counters of operations know
-            grad_inputs = grad_inputs.view(*grad_outputs[0].shape[:-1], -1)
+            grad_inputs = ctx.matmuls.input_gradient(grads, weights).view(*grad_outputs[0].shape[:-1], -1)
         wait = None
         if grad_inputs is not None and (layout := ctx.entering) is not None:
             wait = start_leaving(grad_inputs, layout.tp, scatters=layout.sequence_parallel)
-        needed = ctx.needs_input_grad[2:]
-        of_weights = [torch.mm(g.t(), rows) if need else None for g, need in zip(grads, needed, strict=True)]
-        return wait() if wait else grad_inputs, None, *of_weights
+        of_weights = weight_gradients(ctx, grads, rows)
+        return wait() if wait else grad_inputs, None, None, *of_weights
 
 
-class RowLinear(nn.Module):
+class RowLinear(_Linear):
     """A matrix that adds up what the ranks made: Σ x Wᵀ + b, V → I or, divided by sequence, V.
 
     Args:
@@ -187,8 +207,8 @@ class RowLinear(nn.Module):
     def forward(self, inputs: Tensor) -> Tensor:
         """Map [B, S, columns here] to [B, S or S / tp, out_features]."""
         if self._layout.tp.size == 1:
-            return functional.linear(inputs, self.weight, self.bias)
-        outputs = leave(functional.linear(inputs, self.weight), self._layout)
+            return self._multiply(inputs, self.bias)
+        outputs = leave(self._multiply(inputs, None), self._layout)
         return outputs if self.bias is None else outputs + self.bias
 
 

@@ -1,15 +1,17 @@
 """Process-wide compute settings: threads, allocator and matmul precision."""
 
 import contextlib
+import gc
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 
 import torch
 
+from tokenmill.environment import variable
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.cpu.memory import keep_freed_memory
-from tokenmill.parallel.devices import threads
+from tokenmill.parallel.devices import takes_gpu_paths, threads
 from tokenmill.training.trainer_config import MatmulPrecision
 
 __all__ = ["compute_settings"]
@@ -19,6 +21,8 @@ _PRECISIONS: Mapping[MatmulPrecision, str] = MappingProxyType(
 )
 
 _COMPILERS = ("g++", "clang++", "c++")
+_COLLECT_EVERY_STEPS = 100
+_NEVER = 2**31 - 1
 
 
 @contextlib.contextmanager
@@ -39,6 +43,36 @@ def compute_settings(device: torch.device, *, num_threads: int, products: Matmul
             yield
     finally:
         torch.set_float32_matmul_precision(precision)
+
+
+def allow_varying_sizes(device: torch.device) -> None:
+    """Let a GPU's allocator grow its segments, unless the user has set its options.
+
+    The rows of sharded experts differ in every pass, and would leave fixed segments in fragments.
+    """
+    is_set = variable("PYTORCH_ALLOC_CONF") or variable("PYTORCH_CUDA_ALLOC_CONF")
+    if device.type == "cuda" and not is_set:
+        torch._C._accelerator_setAllocatorSettings("expandable_segments:True")
+
+
+@contextlib.contextmanager
+def collecting_together(device: torch.device) -> Iterator[Callable[[int], None]]:
+    """Yield a function to call after each step; on GPUs it starts Python's full garbage collections.
+
+    One takes a tenth of a second, for which all ranks wait. If each chose its own moment, some rank of a
+    thousand would always be collecting. Young objects are collected as usual.
+    """
+    young, middle, old = gc.get_threshold()
+
+    def collect(step: int) -> None:
+        if takes_gpu_paths(device) and step % _COLLECT_EVERY_STEPS == 0:
+            gc.collect()
+
+    gc.set_threshold(young, middle, _NEVER if takes_gpu_paths(device) else old)
+    try:
+        yield collect
+    finally:
+        gc.set_threshold(young, middle, old)
 
 
 def check_compiler(device: torch.device) -> None:

@@ -22,7 +22,7 @@ from tokenmill.parallel.devices import choose_dtype
 from tokenmill.training.checkpointing.saving import LocalTensor, local_buffers, local_tensors
 from tokenmill.training.custom.losses import Objective
 from tokenmill.training.custom.trial import measure_losses
-from tokenmill.training.loader import Batch, Loader, Stream
+from tokenmill.training.loader import Batch, Loader, Stream, document_lengths
 from tokenmill.training.monitoring.metrics import StepClock
 from tokenmill.training.optimization.guard import GuardConfig, Verdict
 from tokenmill.training.optimization.mup import factors_to_compose, optimizer_for
@@ -64,6 +64,8 @@ class StepResult:
     """With custom losses, the mean of each and of the cross-entropy."""
     is_left_out: bool = False
     """The user has named the step or its data, so nothing was computed: loss and norm are NaN."""
+    document_lengths: tuple[int, ...] = ()
+    """Tokens of each document in this rank's sequences, if attention stays within documents."""
 
     @property
     def skip_reason(self) -> str:
@@ -179,6 +181,8 @@ class Learner:
         if self.objective is not None:
             self.objective.start_step(step)
         losses = self.model.backward(batches, num_valid, z_loss=self._config.z_loss, objective=self.objective)
+        masks = (batch.documents for batch in batches if batch.documents is not None)
+        lengths = tuple(length for mask in masks for length in document_lengths(mask))
         clock.mark("passes")
         finish_step(self.model.buckets)
         agreed = self._reduce_loss(losses, num_valid, stop=stop, save=save, own_seconds=own_seconds)
@@ -207,6 +211,7 @@ class Learner:
             verdict=verdict,
             expert_loads=tuple(loads),
             seconds=clock.seconds,
+            document_lengths=lengths,
             terms=self._reduce_terms(num_valid),
         )
 

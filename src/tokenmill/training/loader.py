@@ -40,6 +40,11 @@ class Batch:
         return int((self.labels != IGNORED).sum())
 
 
+def document_lengths(documents: Tensor) -> list[int]:
+    """Return the tokens of each document of ``Batch.documents``, row after row."""
+    return [length for row in documents for length in row.unique_consecutive(return_counts=True)[1].tolist()]
+
+
 class Loader:
     """Batches from a mixture of streams.
 

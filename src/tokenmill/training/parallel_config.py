@@ -56,11 +56,23 @@ class ParallelConfig:
     recompute: Literal["auto", "none", "selective", "full"] = changed("auto", was="none")
     """Activations that each block recomputes in the backward pass: all (full), or all but the outputs of
     matmuls and attention (selective). auto: none, or more if the GPUs are too small."""
+    recompute_layers: int = added(0)
+    """Blocks of each pipeline stage that ``selective`` or ``full`` applies to, from the first on; 0: all.
+    ``recompute: auto`` takes as few as fit in a pretraining."""
     compile: bool = False
     """Use torch.compile on every block instead of tokenmill's kernels; on a CPU this needs a C++ compiler."""
 
     def __post_init__(self) -> None:
         check_range(self, "tp", "pp", "cp", "ep", at_least=1)
+        check_range(self, "recompute_layers", at_least=0)
+        if self.recompute_layers and self.recompute_kind == "none":
+            raise ConfigError(
+                "a number of layers is to be recomputed, but not how",
+                where="recompute_layers",
+                expected="recompute: selective or full",
+                got=f"recompute: {self.recompute}",
+                fix="--set jobs.JOB.config.parallel.recompute=full",
+            )
         if not self.shard_optimizer and self.sharding not in ("auto", "none"):
             raise ConfigError(
                 "two options contradict each other",
@@ -92,6 +104,15 @@ class ParallelConfig:
     def recompute_kind(self) -> Recompute:
         """``recompute``; none for auto."""
         return "none" if self.recompute == "auto" else self.recompute
+
+    @property
+    def recompute_label(self) -> str:
+        """``recompute_kind`` with the number of layers, unless that is all."""
+        return self.recompute_kind + (f" in {self.recompute_layers}" if self.recompute_layers else "")
+
+    def recompute_of(self, place: int) -> Recompute:
+        """Return the recomputation of a block, by its place in its pipeline stage."""
+        return "none" if 0 < self.recompute_layers <= place else self.recompute_kind
 
     @property
     def node_groups(self) -> tuple[int, ...]:

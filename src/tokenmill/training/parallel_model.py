@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -17,6 +18,8 @@ from tokenmill.kernels.attention import (
     soft_capped_backward,
 )
 from tokenmill.kernels.attention_masks import PackedSequences, document_spans, packed_sequences
+from tokenmill.kernels.attention_merge import merge_attention
+from tokenmill.kernels.jit import use_triton
 from tokenmill.models.attention import Attend, ForwardContext, WithinDocuments
 from tokenmill.models.experts import Experts
 from tokenmill.models.parameters import draw_box, fill_buffers, initialise, placements, set_dtype
@@ -37,15 +40,16 @@ from tokenmill.parallel.pipeline_parallel import (
     chunks_of_rank,
     lane_groups,
 )
+from tokenmill.parallel.ring_tiles import RingTiles, document_tiles, span_tiles
 from tokenmill.parallel.schedule import PipelineSchedule, forward_only
 from tokenmill.parallel.sharded_gradients import ShardedGradients
 from tokenmill.parallel.sharded_weights import ShardedWeights, ShardGroups, shard_parameters, shards_of
 from tokenmill.parallel.unit_passes import UnitPasses
-from tokenmill.training.compute_settings import check_compiler
+from tokenmill.training.compute_settings import allow_varying_sizes, check_compiler
 from tokenmill.training.custom.losses import Objective
-from tokenmill.training.loader import Batch
+from tokenmill.training.loader import Batch, document_lengths
 from tokenmill.training.parallel_config import ParallelConfig
-from tokenmill.training.recompute import block_runner
+from tokenmill.training.recompute import block_runner, only_for
 
 __all__ = ["ParallelModel"]
 
@@ -87,6 +91,8 @@ class ParallelModel:
     ) -> None:
         self.config, self.dtype, self._parallel = config, dtype, parallel
         self.consumed_tokens = 0
+        if parallel.ep > 1:
+            allow_varying_sizes(world.device)
         layout = Layout.of(
             world, sequence_parallel=parallel.sequence_parallel, context_order=parallel.context_order
         )
@@ -114,7 +120,7 @@ class ParallelModel:
         )
         self._pipeline = Pipeline(self.layout.pp, self._boundary(dtype), groups=lanes)
         self._schedules: dict[int, PipelineSchedule] = {}
-        self._through = block_runner(parallel.recompute_kind, is_ring=parallel.cp > 1)
+        self._through = self._block_runner()
         self._resident = [self._resident_weights(chunk) for chunk in self.chunks]
         self.buckets = [
             self._buckets(chunk, each) for chunk, each in zip(self.chunks, self._weights(), strict=True)
@@ -133,6 +139,14 @@ class ParallelModel:
         if self._parallel.compile:
             self._compile(model)
         return model
+
+    def _block_runner(self) -> BlockWrapper | None:
+        parallel = self._parallel
+        runner = block_runner(parallel.recompute_kind, is_ring=parallel.cp > 1, sends_tokens=parallel.ep > 1)
+        if runner is None or not parallel.recompute_layers:
+            return runner
+        firsts = (list(chunk.layers.values())[: parallel.recompute_layers] for chunk in self.chunks)
+        return only_for(weakref.WeakSet(block for blocks in firsts for block in blocks), runner)
 
     def _resident_weights(self, chunk: Transformer) -> ShardedWeights | None:
         """The whole parameters of a chunk of which ranks update only some rows."""
@@ -325,19 +339,28 @@ class ParallelModel:
         positions = local_positions(self._seq_len, layout.cp, layout.context_order).expand(batch_size, -1)
         first = torch.zeros_like(positions, dtype=torch.int32)
         if documents is not None:
-            first = take_local(document_spans(documents).first, layout.cp, layout.context_order)
-            first = first.to(self.device, non_blocking=True)
+            starts = document_spans(documents).first
+            first = take_local(starts, layout.cp, layout.context_order).to(self.device, non_blocking=True)
         if layout.cp.size == 1 and documents is not None:
             attend = _within_documents(documents, window, self.device)
             return options | {"positions": positions - first, "attend": WithinDocuments(*attend)}
-        spans = [None if documents is None else Spans(first, (positions + 1).int())] * 2
+        full = None
+        if documents is not None:
+            pack = functools.partial(packed_sequences, device=self.device)
+            full = document_tiles(starts, layout.cp, layout.context_order, pack)
+        windowed = full
         if window:
-            spans[1] = Spans((positions - window + 1).maximum(first).int(), (positions + 1).int())
-        ring = tuple(functools.partial(self._attend, spans=each) for each in spans)
+            windowed = self._tiles(
+                Spans((positions - window + 1).maximum(first).int(), (positions + 1).int())
+            )
+        ring = tuple(functools.partial(self._attend, spans=each) for each in (full, windowed))
         return options | {
             "positions": positions - first,
             "attend": ring if documents is None else WithinDocuments(*ring),
         }
+
+    def _tiles(self, spans: Spans) -> RingTiles:
+        return span_tiles(spans.first.shape[1], self.layout.cp, self.layout.context_order, spans)
 
     def _attend(
         self,
@@ -346,7 +369,7 @@ class ParallelModel:
         value: Tensor,
         options: ScoreOptions | None = None,
         *,
-        spans: Spans | None,
+        spans: RingTiles | None,
     ) -> Tensor:
         group, order = self.layout.cp, self.layout.context_order
         soft_cap, sinks = options or ScoreOptions()
@@ -355,15 +378,14 @@ class ParallelModel:
             backward=soft_capped_backward(soft_cap),
             sinks=sinks,
             sinks_gradient=sinks_gradient,
+            merge=merge_attention if use_triton(query) else None,
         )
         return ring_attention(query, key, value, group, kernels, order=order, spans=spans)
 
 
 def _within_documents(documents: Tensor, window: int, device: torch.device) -> tuple[Attend, Attend]:
     """Attention within documents, without and with a sliding window."""
-    lengths = [
-        length for row in documents for length in row.unique_consecutive(return_counts=True)[1].tolist()
-    ]
+    lengths = document_lengths(documents)
     whole = packed_sequences(lengths, device=device)
     windowed = packed_sequences(lengths, window=window, device=device) if window else whole
     return functools.partial(_attend_packed, mask=whole), functools.partial(_attend_packed, mask=windowed)

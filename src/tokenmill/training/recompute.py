@@ -5,7 +5,8 @@ Papers: arXiv:1604.06174 (full); arXiv:2205.05198, section 4 (selective).
 
 import contextlib
 import functools
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -22,6 +23,8 @@ from tokenmill.training.parallel_config import Recompute
 __all__: list[str] = []
 
 _Context = contextlib.AbstractContextManager[Any]
+_Part = Callable[..., Tensor]
+"""A block, or a function within one."""
 
 # The fused kernels of scaled_dot_product_attention; its math fallback consists of matmuls.
 _CPU_ATTENTION = ("_scaled_dot_product_flash_attention_for_cpu",)
@@ -32,41 +35,57 @@ _GPU_ATTENTION = (
     "_flash_attention_forward",
     "_efficient_attention_forward",
 )
-_MATMULS = ("mm", "bmm", "addmm", "baddbmm", "_grouped_mm")
+_MATMULS = ("mm", "bmm", "addmm", "baddbmm", "_grouped_mm", "_scaled_mm")
+_SELECTED = (*_MATMULS, *_CPU_ATTENTION, *_GPU_ATTENTION)
 
 
-def block_runner(kind: Recompute, *, is_ring: bool = False) -> BlockWrapper | None:
-    """Function that runs a block with recomputation; None for ``none``.
+def block_runner(
+    kind: Recompute, *, is_ring: bool = False, sends_tokens: bool = False
+) -> BlockWrapper | None:
+    """Return a function that runs a block with recomputation; None for ``none``.
 
     Gradients are bit-identical, because the same operations run again on the same values.
 
     Args:
         kind: ``full`` saves only a block's input; ``selective`` also the outputs of matmuls and of torch's
             fused attention, so that little is recomputed. Triton kernels always run again.
-        is_ring: attention is context parallel. On a GPU it then runs again too, since the outputs of all its
-            steps would grow with the ranks.
+        is_ring: attention is context parallel, which ``selective`` does not repeat.
+        sends_tokens: experts are on other ranks, and ``selective`` does not repeat their all-to-alls.
     """
     if kind == "none":
         return None
-    names = (*_MATMULS, *_CPU_ATTENTION, *(() if is_ring else _GPU_ATTENTION))
-    return functools.partial(_run_checkpointed, saved=names if kind == "selective" else ())
+    if kind == "selective" and (is_ring or sends_tokens):
+        return functools.partial(_run_in_parts, is_ring=is_ring)
+    return functools.partial(_run_checkpointed, saved=_SELECTED if kind == "selective" else ())
 
 
-def _run_checkpointed(
-    block: nn.Module, x_bph: Tensor, call: ForwardContext, *, saved: tuple[str, ...]
-) -> Tensor:
+def only_for(blocks: Collection[nn.Module], runner: BlockWrapper) -> BlockWrapper:
+    """Return a function that gives some blocks to a runner, and calls the others as they are."""
+    return lambda block, x_bph, call: runner(block, x_bph, call) if block in blocks else block(x_bph, call)
+
+
+def _run_in_parts(block: nn.Module, x_bph: Tensor, call: ForwardContext, *, is_ring: bool) -> Tensor:
+    """Recompute the mixer unless it is ring attention, and the activation function of MLP or experts."""
+    attends_in_ring = is_ring and getattr(block, "attention", None) is not None
+    mixer = None if attends_in_ring else functools.partial(_run_checkpointed, saved=_SELECTED)
+    result: Tensor = block(
+        x_bph, replace(call, recompute_mixer=mixer, recompute_activation=_run_checkpointed)
+    )
+    return result
+
+
+def _run_checkpointed(block: _Part, first: Tensor, *others: Any, saved: tuple[str, ...] = ()) -> Tensor:
     if not torch.is_grad_enabled():
-        direct: Tensor = block(x_bph, call)
-        return direct
-    if x_bph.is_cpu:
+        return block(first, *others)
+    if first.is_cpu:
         # Graph nodes fragment the freed activations, so without this the heap would grow all the same.
         release_freed_memory()
         if not saved:
-            return _FullRecompute(block, x_bph, call).forward()
+            return _FullRecompute(block, first, *others).forward()
     contexts = functools.partial(_contexts, block, saved)
     # A block draws no random numbers, so their state need not be kept.
     result: Tensor = recomputation.checkpoint(
-        block, x_bph, call, use_reentrant=False, preserve_rng_state=False, context_fn=contexts
+        block, first, *others, use_reentrant=False, preserve_rng_state=False, context_fn=contexts
     )
     return result
 
@@ -82,14 +101,15 @@ class _FullRecompute:
     as much memory as the activations of a small model.
     """
 
-    def __init__(self, block: nn.Module, x_bph: Tensor, call: ForwardContext) -> None:
-        self._block, self._x_bph, self._call = block, x_bph, call
+    def __init__(self, block: _Part, *arguments: Any) -> None:
+        self._block = block
+        self._arguments = arguments
         self._num_saved, self._saved = 0, list[Tensor]()
 
     def forward(self) -> Tensor:
         """Run the block; autograd saves an index in place of each tensor."""
         with saved_tensors_hooks(self._index, self._tensor):
-            result: Tensor = self._block(self._x_bph, self._call)
+            result: Tensor = self._block(*self._arguments)
         return result
 
     def _index(self, _: Tensor) -> int:
@@ -101,7 +121,7 @@ class _FullRecompute:
             release_freed_memory()
             hooks = saved_tensors_hooks(self._save, lambda nothing: nothing)
             with torch.enable_grad(), _second_pass(self._block, hooks), contextlib.suppress(_CompleteError):
-                self._block(self._x_bph, self._call)
+                self._block(*self._arguments)
         return self._saved[index]
 
     def _save(self, tensor: Tensor) -> None:
@@ -110,7 +130,7 @@ class _FullRecompute:
             raise _CompleteError
 
 
-def _contexts(block: nn.Module, saved: tuple[str, ...]) -> tuple[_Context, _Context]:
+def _contexts(block: _Part, saved: tuple[str, ...]) -> tuple[_Context, _Context]:
     """Context managers for the forward pass and for the recomputation."""
     if not saved:
         return contextlib.nullcontext(), _second_pass(block, contextlib.nullcontext())
@@ -121,9 +141,10 @@ def _contexts(block: nn.Module, saved: tuple[str, ...]) -> tuple[_Context, _Cont
 
 
 @contextlib.contextmanager
-def _second_pass(block: nn.Module, inner: _Context) -> Iterator[None]:
+def _second_pass(block: _Part, inner: _Context) -> Iterator[None]:
     """Restore the experts' token counts afterwards: the first pass has already counted."""
-    counts = [module.counts for module in block.modules() if isinstance(module, Experts)]
+    modules = block.modules() if isinstance(block, nn.Module) else ()
+    counts = [module.counts for module in modules if isinstance(module, Experts)]
     before = [count.clone() for count in counts]
     try:
         with inner:

@@ -36,7 +36,7 @@ from tokenmill.training.checkpointing.previous_run import (
 )
 from tokenmill.training.checkpointing.saving import LocalTensor
 from tokenmill.training.checkpointing.start_model import check_places
-from tokenmill.training.compute_settings import compute_settings
+from tokenmill.training.compute_settings import collecting_together, compute_settings
 from tokenmill.training.custom.callbacks import Callbacks, FinishedStep
 from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
@@ -196,9 +196,11 @@ class _TrainingLoop:
         self._learner.start(self._task, has_new_tokens=self._data.has_new_tokens)
         self._comparison.measure_before(step)
         self._run_hook(step)
-        with keeping_diverged_steps(self._task, lambda: self._checkpointer.metrics):
+        keeping = keeping_diverged_steps(self._task, lambda: self._checkpointer.metrics)
+        with keeping, collecting_together(self._world.device) as collect:
             while step < num_steps:
                 step = self._step(step + 1)
+                collect(step)
         self._comparison.report()
 
     def _learn(self, step: int) -> StepResult:
@@ -235,7 +237,7 @@ class _TrainingLoop:
         if result.verdict == "skip" and self._task.rank == 0:
             self._task.log.warning("step %d skipped: %s", step, result.skip_reason)
         num_tokens = 0 if result.is_left_out else self._batches.step(step).batch_size * config.seq_len
-        self._log.count_step(num_tokens, seconds)
+        self._log.count_step(num_tokens, seconds, result.document_lengths)
         self._watch.end_step(step, loss=result.loss, num_tokens=num_tokens, seconds=seconds)
         self._watch.compare_ranks(step, result.own_seconds)
         heldout: dict[str, Any] = {}

@@ -218,7 +218,12 @@ def _changes(asked: Setup, *, is_gang: bool, max_tokens_key: str) -> Iterator[li
     parallel = asked.parallel
     work = asked.work
     yield [([f"{own}microbatch_tokens=0"], replace(asked, microbatch_tokens=0))]
-    yield [([f"{own}parallel.recompute=auto"], replace(asked, parallel=replace(parallel, recompute="auto")))]
+    yield [
+        (
+            [f"{own}parallel.recompute=auto"],
+            replace(asked, parallel=replace(parallel, recompute="auto", recompute_layers=0)),
+        )
+    ]
     if parallel.shard_optimizer:
         yield [
             ([f"{own}parallel.sharding=auto"], replace(asked, parallel=replace(parallel, sharding="auto")))

@@ -8,6 +8,7 @@
 Models take turns, so the highest of these phases over all models and pipeline ranks is the peak.
 """
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
@@ -305,26 +306,26 @@ class _Stage:
         short = rows * local_vocab * load.short if load.short < load.exact else 0
         exact = rows * local_vocab * load.exact * (2 if sizes.logit_soft_cap else 1)
         learns = self._learns_all or "head" in self._saved
+        gradient_bytes = load.exact + (load.short if load.short < load.exact else 0)  # summed, then rounded
         return HeadBytes(
             kept=2 * hidden + exact,
             forward=hidden + short + (exact if load.tokens > rows else 0),
-            backward=hidden + short + (local_vocab * sizes.hidden_size * load.short if learns else 0),
+            backward=hidden + short + (local_vocab * sizes.hidden_size * gradient_bytes if learns else 0),
         )
 
     def _blocks(self, chunk: Chunk) -> tuple[int, int, int]:
         """Return a microbatch's bytes that a chunk saves, that a block recomputes, and its temporaries."""
         load = self.layout.load
         sizes = self._sizes
-        recompute = self._setup.parallel.recompute_kind
-        found = {kind: block_bytes(sizes, layer, load, recompute) for kind, layer in self._layer_of.items()}
         kinds = [self._kinds[layer] for layer in range(chunk.first_layer, chunk.end_layer)]
-        kept = table_bytes(sizes, load) + sum(found[kind].kept for kind in kinds)
-        again = max((found[kind].again for kind in kinds), default=0)
-        repeated = [self._repeated_key_bytes() if attends else 0 for attends, *_ in kinds]
-        if recompute == "none":
-            kept += sum(repeated)
-        else:
-            again += max(repeated, default=0)
+        counts = Counter((kind, self._setup.parallel.recompute_of(place)) for place, kind in enumerate(kinds))
+        kept = table_bytes(sizes, load)
+        again = 0
+        for (kind, recompute), count in counts.items():
+            block = block_bytes(sizes, self._layer_of[kind], load, recompute)
+            repeated = self._repeated_key_bytes() if sizes.attends(self._layer_of[kind]) else 0
+            kept += count * (block.kept + (repeated if recompute == "none" else 0))
+            again = max(again, 0 if recompute == "none" else block.again + repeated)
         working = max((working_bytes(sizes, self._layer_of[kind], load) for kind in set(kinds)), default=0)
         # in place of a matrix's gradient NF4 has the unpacked matrix, and plain adapters nothing
         if not (self._learns_all or self._is_nf4):

@@ -102,15 +102,9 @@ class AttentionMixer(BuiltInMixer):
         if load.is_by_hand and is_float32 and not is_ring and load.length <= _MAX_SHORT_KEYS:
             weights *= load.length
         whole = inputs + result + weights
-        if is_ring:  # its output is ordered by head, so the output projection saves a copy
-            whole += result
         if load.is_by_hand and not config.learned_positions:
             whole += _expanded_tables(load, query, key)
-        if not is_ring:
-            products += result + weights
-        elif not load.is_fused:  # unfused ring attention consists of matmuls
-            products += load.batch * heads * int(_ring_steps(load) * load.length**2) * exact
-            products += int(_ring_steps(load) * load.tokens) * query * exact
+        products += result + weights
         kept = SavedBytes(whole=whole, products=products)
         if config.attention_gate:  # its sigmoid, and the gated output
             kept += SavedBytes(whole=2 * result, products=result)

@@ -13,6 +13,7 @@ import torch
 
 from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.models.dtypes import dtype_name
+from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.telemetry import Report
 from tokenmill.training.planning.calibration import describe_gpu
 
@@ -32,6 +33,9 @@ PEAK_FLOPS: Mapping[tuple[str, torch.dtype], float] = MappingProxyType(
         # NVIDIA's data sheets, dense tensor cores
         ("NVIDIA H100 80GB HBM3", torch.bfloat16): 989e12,
         ("NVIDIA H200", torch.bfloat16): 989e12,
+        ("NVIDIA B200", torch.bfloat16): 2250e12,
+        ("NVIDIA GH200 120GB", torch.bfloat16): 989e12,
+        ("NVIDIA GH200 480GB", torch.bfloat16): 989e12,
         ("NVIDIA H100 PCIe", torch.bfloat16): 756e12,
         ("NVIDIA A100-SXM4-80GB", torch.bfloat16): 312e12,
         ("NVIDIA A100-SXM4-40GB", torch.bfloat16): 312e12,
@@ -52,6 +56,20 @@ def peak_flops(device: torch.device, dtype: torch.dtype, hardware: Hardware | No
         return None
     gpu = describe_gpu(hardware, device)
     return gpu.peak_flops.get(dtype_name(dtype)) or PEAK_FLOPS.get((gpu.device_name, dtype))
+
+
+def mean_flops_per_token(model: TransformerConfig, lengths: Mapping[int, int], *, is_causal: bool) -> float:
+    """Return ``flops_per_token`` if attention stays within documents, from their number for each length."""
+    total = 0.0
+    # The FLOPs are linear in the length on either side of the sliding window, so two means suffice.
+    for is_long in (False, True):
+        tokens = {
+            size: size * count for size, count in lengths.items() if (size > model.sliding_window) == is_long
+        }
+        if num_tokens := sum(tokens.values()):
+            mean = round(sum(size * count for size, count in tokens.items()) / num_tokens)
+            total += num_tokens * model.flops_per_token(mean, is_causal=is_causal)
+    return total / sum(size * count for size, count in lengths.items())
 
 
 def model_flops_utilization(flops_per_second: float, peak: float | None) -> float | str:

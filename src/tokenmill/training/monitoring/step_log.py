@@ -1,12 +1,18 @@
 """The log of a pretraining: its first lines, and the record of each logged step."""
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill.executors.job import Task
 from tokenmill.parallel.collectives import World
 from tokenmill.training.monitoring.heldout import announce_heldout
-from tokenmill.training.monitoring.metrics import format_log_line, model_flops_utilization, peak_memory_bytes
+from tokenmill.training.monitoring.metrics import (
+    format_log_line,
+    mean_flops_per_token,
+    model_flops_utilization,
+    peak_memory_bytes,
+)
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData
 
@@ -26,19 +32,21 @@ class StepLog:
         self._peak = peak
         self._tokens_since = 0
         self._seconds_since = 0.0
+        self._lengths_since: Counter[int] = Counter()
 
-    def count_step(self, num_tokens: int, seconds: float) -> None:
+    def count_step(self, num_tokens: int, seconds: float, document_lengths: Sequence[int] = ()) -> None:
         """Note any step, for the speed."""
         self._tokens_since += num_tokens
         self._seconds_since += seconds
+        self._lengths_since.update(document_lengths)
 
     def log_step(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         """Return a step's record: these fields with speed and memory. Rank 0 logs it."""
-        seq_len = self._config.seq_len
+        lengths = self._lengths_since or {self._config.seq_len: 1}
         speed = self._tokens_since / max(self._seconds_since, 1e-9)
         per_rank = speed / self._world.mesh.world_size
-        full = per_rank * self._data.model.flops_per_token(seq_len)
-        causal = per_rank * self._data.model.flops_per_token(seq_len, is_causal=True)
+        full = per_rank * mean_flops_per_token(self._data.model, lengths, is_causal=False)
+        causal = per_rank * mean_flops_per_token(self._data.model, lengths, is_causal=True)
         record = {
             **fields,
             "tokens_per_second": speed,
@@ -49,6 +57,7 @@ class StepLog:
         }
         self._tokens_since = 0
         self._seconds_since = 0.0
+        self._lengths_since.clear()
         if self._task.rank == 0:
             self._task.log.info(format_log_line(record, self._config.num_steps))
             if record["heldout_loss"] is not None:
@@ -68,3 +77,9 @@ class StepLog:
             self._task.report.note(f"Options of the model of {self._task.job.name}", self._data.model_changes)
         if self._task.rank == 0:
             announce_heldout(self._config, self._task, self._data)
+        if self._task.rank == 0 and self._config.parallel.compile and mesh.tp > 1:
+            self._task.log.warning(
+                "compile ends a graph at every tensor parallel collective and turns the fused kernels off, so it "
+                "is probably slower: --set jobs.%s.config.parallel.compile=false",
+                self._task.job.name,
+            )

@@ -16,6 +16,12 @@ from tokenmill.training.parallel_config import Recompute
 
 __all__ = ["BlockBytes", "HeadBytes", "LocalMicrobatch", "block_bytes", "table_bytes", "working_bytes"]
 
+MEAN_EXPERT_LOAD = 1.25
+"""Rows of the most crowded expert parallel GPU over all its layers, in multiples of an even share. No token
+is dropped, so a plan needs a margin; this one is the capacity factor of arXiv:2202.08906, section 5."""
+PEAK_EXPERT_LOAD = 2.0
+"""The same within one layer."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class BlockBytes:
@@ -43,8 +49,26 @@ def block_bytes(
     input_bytes = load.stream * config.hidden_size * load.short
     if recompute == "none":
         return BlockBytes(kept=parts.whole, again=0)
+    if recompute == "selective" and (load.mesh.cp > 1 or load.mesh.ep > 1):
+        return _recomputed_in_parts(config, layer, load, mixer + norms, parts.whole)
     kept = input_bytes + (parts.products if recompute == "selective" else 0)
     return BlockBytes(kept=kept, again=max(0, parts.whole - input_bytes))
+
+
+def _recomputed_in_parts(
+    config: TransformerConfig, layer: int, load: LocalMicrobatch, mixer: SavedBytes, whole: int
+) -> BlockBytes:
+    """Return the bytes of a block that recomputes its activation function, and its mixer unless in a ring."""
+    inner = SavedBytes()
+    if config.has_experts(layer):
+        inner = _expert_activations(config, load)
+    elif config.has_mlp(layer) and not config.find_layer("feed_forward"):
+        inner = _mlp(config, load)
+    dropped = inner.whole - inner.products
+    if load.mesh.cp > 1 and config.attends(layer):
+        return BlockBytes(kept=whole - dropped, again=dropped)
+    of_mixer = mixer.whole - load.stream * config.hidden_size * load.short
+    return BlockBytes(kept=whole - dropped - of_mixer + mixer.products, again=max(dropped, of_mixer))
 
 
 def _extras(config: TransformerConfig, layer: int, load: LocalMicrobatch) -> SavedBytes:
@@ -88,11 +112,11 @@ _MAX_GPU_LOGITS = 1 << 29
 _MAX_CPU_LOGITS = 1 << 22
 
 
-def head_bytes(config: TransformerConfig, load: LocalMicrobatch) -> HeadBytes:
+def head_bytes(config: TransformerConfig, load: LocalMicrobatch, *, is_direct: bool = False) -> HeadBytes:
     """Return the bytes of the loss, whose forward pass also computes the gradients of its inputs.
 
     On a CPU, small logits are saved instead. The fused loss computes logits in chunks of 1 GiB on a GPU, or
-    16 MiB of float32 on a CPU.
+    16 MiB of float32 on a CPU. With ``is_direct`` the weight's gradient is added straight to its bucket.
     """
     hidden = load.tokens * config.hidden_size
     short = load.short
@@ -118,8 +142,8 @@ def head_bytes(config: TransformerConfig, load: LocalMicrobatch) -> HeadBytes:
         chunk_bytes = chunk * (short + 3 * exact)
     return HeadBytes(
         kept=norm + hidden * short + local_weights * exact,
-        forward=chunk_bytes + local_weights * short,
-        backward=local_weights * (exact + short) + hidden * short,
+        forward=chunk_bytes + (0 if load.is_gpu else local_weights * short),
+        backward=(0 if is_direct else local_weights * (exact + short)) + hidden * short,
     )
 
 
@@ -132,7 +156,7 @@ def working_bytes(config: TransformerConfig, layer: int, load: LocalMicrobatch) 
     matrix = hidden * max(*widths, 0 if config.has_experts(layer) else config.intermediate_size // tp)
     rows = load.tokens
     if config.experts is not None and config.has_experts(layer):
-        rows *= config.experts.num_active
+        rows = expert_rows(config, load, PEAK_EXPERT_LOAD)
         widths.append(config.experts.intermediate_size // tp)
         matrix = max(matrix, hidden * widths[-1] * config.experts.num_experts // load.mesh.ep)
     elif config.intermediate_size:
@@ -160,8 +184,26 @@ def _mlp(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
     return gated_bytes(width, load.tokens, load) + SavedBytes(whole=hidden + activated, products=hidden)
 
 
+def expert_rows(config: TransformerConfig, load: LocalMicrobatch, crowding: float) -> int:
+    """Return the rows of a rank's experts; ``crowding`` applies to GPUs that share the experts."""
+    assert config.experts is not None
+    factor = min(crowding, load.mesh.ep, config.experts.capacity_factor or crowding) if load.is_gpu else 1
+    return round(load.tokens * config.experts.num_active * max(1, factor))
+
+
+def _expert_activations(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
+    """Count a gated unit, and its product with the router's gates unless one kernel does both."""
+    experts = config.experts
+    assert experts is not None
+    rows = expert_rows(config, load, MEAN_EXPERT_LOAD)
+    width = experts.intermediate_size // load.mesh.tp
+    is_fused = load.is_fused and experts.activation == "silu" and not experts.swiglu_limit
+    copies = 3 if is_fused else 8 if experts.swiglu_limit else 5
+    return SavedBytes(whole=copies * rows * width * load.short, products=2 * rows * width * load.short)
+
+
 def _experts(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
-    """Count what experts save: sorted inputs, inner activations, outputs in both orders, and gates."""
+    """Count what experts save: sorted inputs, inner activations, and the router's inputs and gates."""
     experts = config.experts
     tp = load.mesh.tp
     short = load.short
@@ -169,17 +211,14 @@ def _experts(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
     assert experts is not None
     assigned = load.tokens * experts.num_active
     hidden = load.tokens * config.hidden_size
-    rows = assigned * config.hidden_size * short
-    copies = 4 if load.mesh.ep > 1 else 3
+    rows = expert_rows(config, load, MEAN_EXPERT_LOAD) * config.hidden_size * short
     scores = load.tokens * experts.num_experts * exact
     small = scores * (2 if experts.balance_loss else 1) + assigned * (16 + 2 * exact + short)
-    whole = copies * rows + small + hidden * exact
+    whole = rows + small + hidden * (short if load.is_gpu else exact)
     products = rows + scores
-    result = gated_bytes(experts.intermediate_size // tp, assigned, load) + SavedBytes(
-        whole=whole, products=products
-    )
+    result = _expert_activations(config, load) + SavedBytes(whole=whole, products=products)
     if experts.shared_intermediate_size:
-        extra = hidden * short if short < exact else 0
+        extra = hidden * short if short < exact and not load.is_gpu else 0
         shared = gated_bytes(experts.shared_intermediate_size // tp, load.tokens, load)
         result += shared + SavedBytes(whole=extra, products=hidden * short)
         result += SavedBytes(whole=hidden * short if experts.has_shared_gate else 0)

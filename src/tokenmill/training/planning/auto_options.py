@@ -49,7 +49,7 @@ def resolve_auto(config: TrainerConfig, task: Task, world: World, identity: RunI
     task.log.info(
         "sharding %s, recompute %s: a rank should take %.1f GiB, of %.1f available",
         layout.sharding,
-        layout.parallel.recompute_kind,
+        layout.parallel.recompute_label,
         worst(memory_of(layout)).memory.total / 2**30,
         gpus.usable_bytes / 2**30,
     )

@@ -322,7 +322,7 @@ class _Estimator:
             schedule,
             str(layout.microbatch_size),
             layout.sharding + (f" in {parallel.shard_group_size}" if parallel.shard_group_size else ""),
-            parallel.recompute_kind,
+            parallel.recompute_label,
             _gib(estimate.total_bytes) + fits,
             _percent(estimate.speed.bubble),
             _number(None if speed is None else speed / layout.world_size),

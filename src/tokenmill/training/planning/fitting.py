@@ -6,6 +6,7 @@ Plans, the sizing job, the trainer and alignment all use this rule. A plan takes
 file, and a job from its GPU; both take the reserved bytes from the file.
 """
 
+import bisect
 from dataclasses import replace
 
 from tokenmill.training.parallel_config import ParallelConfig, Recompute, ShardingKind
@@ -57,7 +58,20 @@ def fitted(layout: TrainingLayout, limit_bytes: float) -> TrainingLayout:
         sizes[parallel] = worst(memory_of(replace(layout, parallel=parallel))).memory.total
         if sizes[parallel] <= MAX_SHARE * limit_bytes:
             break
-    return replace(layout, parallel=min(sizes, key=sizes.__getitem__))
+    chosen = replace(layout, parallel=min(sizes, key=sizes.__getitem__))
+    is_open = layout.parallel.recompute == "auto" and chosen.parallel.recompute_kind != "none"
+    return _with_fewest_layers(chosen, MAX_SHARE * limit_bytes) if is_open else chosen
+
+
+def _with_fewest_layers(layout: TrainingLayout, max_bytes: float) -> TrainingLayout:
+    """Return the layout in which only as many blocks of each stage are recomputed as must be."""
+    chunks = (chunk for rank in range(layout.parallel.pp) for chunk in layout.chunks(rank))
+    counts = range(1, max(chunk.end_layer - chunk.first_layer for chunk in chunks))
+    partial = [replace(layout, parallel=replace(layout.parallel, recompute_layers=count)) for count in counts]
+    first = bisect.bisect_left(
+        partial, True, key=lambda each: worst(memory_of(each)).memory.total <= max_bytes
+    )
+    return [*partial, layout][first]
 
 
 def _choices(asked: ParallelConfig) -> list[ParallelConfig]:

@@ -162,7 +162,11 @@ def _variants(layout: TrainingLayout, sizes: Iterable[int]) -> Iterator[Training
         if rest or not count or count > _MAX_MICROBATCHES or is_uneven:
             continue
         for recompute in recomputes:
-            yield replace(layout, microbatch_size=size, parallel=replace(parallel, recompute=recompute))
+            yield replace(
+                layout,
+                microbatch_size=size,
+                parallel=replace(parallel, recompute=recompute, recompute_layers=0),
+            )
 
 
 def _meshes(asked: TrainingLayout, hardware: Hardware) -> Iterator[ParallelConfig]:

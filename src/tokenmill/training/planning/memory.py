@@ -9,22 +9,26 @@ The pipeline rank with the highest peak decides whether a layout fits.
 """
 
 import functools
+import math
+from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 
 from tokenmill.models.dtypes import Dtype, bytes_of, dtype_name
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
-from tokenmill.parallel.parts import Chunk
+from tokenmill.parallel.parts import Chunk, has_own_bucket
 from tokenmill.parallel.schedule import FORWARD, PipelineSchedule, make, stage_chunks, stages_of
 from tokenmill.training.custom.interfaces import NO_COPIES, LossCopies
 from tokenmill.training.optimization.entry import OptimizerEntry
 from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import ParallelConfig, ShardingKind
 from tokenmill.training.planning.activations import (
+    PEAK_EXPERT_LOAD,
     HeadBytes,
     LocalMicrobatch,
     block_bytes,
+    expert_rows,
     head_bytes,
     table_bytes,
     working_bytes,
@@ -109,7 +113,19 @@ class TrainingLayout:
 
     def units(self, chunk: Chunk, *, learns: bool = True) -> UnitBytes:
         """Return the bytes that sharding adds to a chunk's passes; without ``learns`` it is frozen."""
-        return unit_bytes(self.model, chunk, self.mesh, self.dtype, sharding=self.sharding, learns=learns)
+        gpus = self.parallel.shard_size(self.mesh) if self.is_gpu else 0
+        return unit_bytes(
+            self.model, chunk, self.mesh, self.dtype, sharding=self.sharding, learns=learns, num_gpus=gpus
+        )
+
+    def fused_loss_bytes(self) -> HeadBytes:
+        """Return the bytes of the last norm and the fused cross-entropy."""
+        shape = (-(-self.model.vocab_size // self.mesh.tp), self.model.hidden_size)
+        is_direct = self.is_gpu and has_own_bucket(shape, self.parallel.shard_size(self.mesh))
+        head = head_bytes(self.model, self.load, is_direct=is_direct)
+        if is_direct and self.sharding in ("gradients", "parameters"):  # its bucket is made then
+            return replace(head, backward=head.backward + math.prod(shape) * self.load.exact)
+        return head
 
     def states(self, rank: int) -> ModelStates:
         """Return the bytes of the model states of a pipeline rank."""
@@ -301,13 +317,17 @@ def _chunk_bytes(layout: TrainingLayout, chunk: Chunk) -> _ChunkBytes:
     load = layout.load
     layers = range(chunk.first_layer, chunk.end_layer)
     kinds = {model.block_kind(layer): layer for layer in layers}
-    blocks = {
-        kind: block_bytes(model, layer, load, layout.parallel.recompute_kind) for kind, layer in kinds.items()
-    }
-    kept = sum(blocks[model.block_kind(layer)].kept for layer in layers)
+    counts = Counter(
+        (kinds[model.block_kind(layer)], layout.parallel.recompute_of(place))
+        for place, layer in enumerate(layers)
+    )
+    blocks = {(layer, recompute): block_bytes(model, layer, load, recompute) for layer, recompute in counts}
+    kept = sum(count * blocks[key].kept for key, count in counts.items())
+    # The later blocks have freed their activations by the time that the first ones are recomputed.
+    freed = sum(count * blocks[key].kept for key, count in counts.items() if key[1] == "none")
     return _ChunkBytes(
         kept=kept + table_bytes(model, load),
-        recomputed=max((block.again for block in blocks.values()), default=0),
+        recomputed=max([0, *(block.again - freed for block in blocks.values())]),
         working=max((working_bytes(model, layer, load) for layer in kinds.values()), default=0),
         head=_head_bytes(layout) if chunk.has_head else HeadBytes(kept=0, forward=0, backward=0),
         units=layout.units(chunk),
@@ -317,7 +337,7 @@ def _chunk_bytes(layout: TrainingLayout, chunk: Chunk) -> _ChunkBytes:
 def _head_bytes(layout: TrainingLayout) -> HeadBytes:
     """Return the bytes of the cross-entropy and of custom losses, which get all logits at once."""
     load = layout.load
-    own = head_bytes(layout.model, load)
+    own = layout.fused_loss_bytes()
     logits = load.tokens * layout.model.vocab_size * load.exact
     hidden = load.tokens * layout.model.hidden_size * load.exact
     copies = layout.loss_copies
@@ -343,6 +363,6 @@ def message_bytes(division: TrainingLayout) -> int:
     if mesh.cp > 1:
         keys = 2 * load.tokens * max(1, model.num_kv_heads // mesh.tp) * model.head_dim
         total += 2 * keys * (load.short + load.exact)
-    if mesh.ep > 1 and model.experts is not None:
-        total += 2 * load.tokens * model.experts.num_active * model.hidden_size * load.short
+    if model.experts is not None:  # rows in two orders, also if they stay on this rank
+        total += 2 * expert_rows(model, load, PEAK_EXPERT_LOAD) * model.hidden_size * load.short
     return total

@@ -18,7 +18,7 @@ from tokenmill.models.dtypes import Dtype, bytes_of, exact_bytes
 from tokenmill.models.parameter_shapes import ParameterShard, block_pieces, end_pieces, is_hidden_matrix
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
-from tokenmill.parallel.parts import MAX_ROUND_VALUES, Chunk, RankOf, Shape, divide
+from tokenmill.parallel.parts import MAX_ROUND_VALUES, Chunk, RankOf, Shape, divide, has_own_bucket
 from tokenmill.training.optimization.entry import OptimizerEntry, is_expert_stack
 from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import ShardingKind
@@ -179,8 +179,13 @@ def unit_bytes(
     *,
     sharding: ShardingKind,
     learns: bool = True,
+    num_gpus: int = 0,
 ) -> UnitBytes:
-    """Return the bytes that sharding adds to a chunk's passes; without ``learns`` it is frozen."""
+    """Return the bytes that sharding adds to a chunk's passes; without ``learns`` it is frozen.
+
+    ``num_gpus`` is the size of a sharding group of GPUs, on which a matrix with a bucket of its own needs no
+    copy, and has its gradient in float32 from the start.
+    """
     if sharding in ("none", "optimizer"):
         return UnitBytes()
     block = max(sum(piece.size for piece in pieces) for pieces, _ in _blocks(config, chunk, mesh))
@@ -191,12 +196,18 @@ def unit_bytes(
     found = bytes_of(dtype) if learns else 0
     sent = exact_bytes(dtype) if learns else 0
     last_block = gathered * block if chunk.has_head else 0
+    direct = max(
+        sum(piece.size for piece in pieces if num_gpus and has_own_bucket(piece.shape, num_gpus))
+        for pieces, _ in _blocks(config, chunk, mesh)
+    )
+    is_table_direct = num_gpus and has_own_bucket((table // config.hidden_size, config.hidden_size), num_gpus)
+    # Any other unit is copied out of the buffer that it arrives in.
+    with_table = max(embedding, head) * (1 if is_table_direct else 2)
     return UnitBytes(
-        # a unit is copied out of the buffer that it arrives in
-        forward=2 * gathered * max(block, embedding, head) + last_block,
+        forward=gathered * max(2 * block, with_table) + last_block,
         loss=gathered * (block + head),
         # the gradients of the unit before are in flight, of the output layer for the last block
-        blocks=(2 * gathered + found) * block + sent * max(block, head),
+        blocks=(2 * gathered + found) * block + (sent - found) * direct + sent * max(block, head),
         ends=(found + sent) * max(embedding, head) + last_block,
     )
 

@@ -1,0 +1,53 @@
+"""Merge attention over further keys into a running result, in one pass (arXiv:2307.08691, section 3.1).
+
+Ring attention has the same in torch's operations, which take ten launches.
+"""
+
+from torch import Tensor
+
+from tokenmill.kernels.jit import Value, constexpr, divide_up, jit, power_of_two, tl
+
+__all__ = ["merge_attention"]
+
+_QUERIES = 16
+
+
+def merge_attention(whole: tuple[Tensor, Tensor], part: tuple[Tensor, Tensor]) -> None:
+    """Update out [B, H, S, D] and lse [B, H, S] of ``whole`` in place; the last dim of each must be dense."""
+    batch_size, num_heads, num_queries, width = whole[0].shape
+    out, lse = (each if each.stride(-1) == 1 else each.contiguous() for each in part)
+    _merge_kernel[divide_up(num_queries, _QUERIES), num_heads, batch_size](
+        *whole, out, lse, num_queries, width,
+        *whole[0].stride()[:3], *whole[1].stride()[:2], *out.stride()[:3], *lse.stride()[:2],
+        QUERIES=_QUERIES, BLOCK=power_of_two(width),
+    )  # fmt: skip
+
+
+@jit
+def _merge_kernel(
+    out: Value, lse: Value, new_out: Value, new_lse: Value, num_queries: Value, width: Value,
+    out_b: Value, out_h: Value, out_s: Value, lse_b: Value, lse_h: Value,
+    new_b: Value, new_h: Value, new_s: Value, new_lse_b: Value, new_lse_h: Value,
+    QUERIES: constexpr, BLOCK: constexpr,
+) -> None:  # fmt: skip
+    queries = tl.program_id(0).to(tl.int64) * QUERIES + tl.arange(0, QUERIES)
+    head = tl.program_id(1).to(tl.int64)
+    row = tl.program_id(2).to(tl.int64)
+    is_query = queries < num_queries
+    lse_places = lse + row * lse_b + head * lse_h + queries
+    old = tl.load(lse_places, mask=is_query, other=0.0)
+    new = tl.load(new_lse + row * new_lse_b + head * new_lse_h + queries, mask=is_query, other=0.0)
+    top = tl.maximum(old, new)
+    base = tl.where(top == float("-inf"), 0.0, top)  # a query that has seen no key
+    old_weight = tl.exp(old - base)
+    new_weight = tl.exp(new - base)
+    total = tl.maximum(old_weight + new_weight, 1.0)
+    columns = tl.arange(0, BLOCK)[None, :]
+    inside = is_query[:, None] & (columns < width)
+    places = out + row * out_b + head * out_h + queries[:, None] * out_s + columns
+    new_places = new_out + row * new_b + head * new_h + queries[:, None] * new_s + columns
+    merged = tl.load(places, mask=inside, other=0.0) * (old_weight / total)[:, None]
+    merged += tl.load(new_places, mask=inside, other=0.0).to(tl.float32) * (new_weight / total)[:, None]
+    tl.store(places, merged, mask=inside)
+    tl.debug_barrier()  # several warps read each lse, and all must have done so before one replaces it
+    tl.store(lse_places, top + tl.log(total), mask=is_query)

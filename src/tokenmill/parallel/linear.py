@@ -1,0 +1,144 @@
+"""The matmuls of linear layers, whose weight gradients go straight into their float32 buckets on a GPU.
+
+    autograd    dW = dYᵀ X in bfloat16 ──► parameter.grad ──► read again and added to the bucket
+    here        bucket += dYᵀ X, in one matmul that never rounds to bfloat16
+
+Megatron-LM calls this gradient accumulation fusion. Shapes: T tokens, K inputs, N outputs of a layer.
+"""
+
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+from torch.autograd.function import once_differentiable
+
+__all__ = [
+    "GradientSink",
+    "GradientTarget",
+    "Matmuls",
+    "OwnMatmuls",
+    "linear",
+    "sink_of",
+    "weight_gradients",
+]
+
+GradientTarget = tuple[Tensor, bool]
+"""The place [N, K] of a weight's gradient in a bucket, and whether it holds a sum already."""
+_SINK = "_tokenmill_gradient_sink"
+
+
+class GradientSink:
+    """Connects a weight with its bucket, to which it refers weakly, as the parameter's hooks do.
+
+    Args:
+        weight: gets this sink in place of any earlier one.
+        name: the argument of ``find_target``.
+        find_target: a method that returns None outside a step, when autograd gets the gradient as usual.
+    """
+
+    def __init__(
+        self, weight: Tensor, name: str, find_target: Callable[[str], GradientTarget | None]
+    ) -> None:
+        self._name = name
+        self._find_target = weakref.WeakMethod(find_target)
+        setattr(weight, _SINK, self)
+
+    def claim(self) -> GradientTarget | None:
+        """Return the place of the gradient, which the caller must then write."""
+        find_target = self._find_target()
+        return None if find_target is None else find_target(self._name)
+
+
+def sink_of(weight: Tensor) -> GradientSink | None:
+    """Return the sink of a weight, if its bucket has given it one."""
+    sink: GradientSink | None = getattr(weight, _SINK, None)
+    return sink
+
+
+class Matmuls(Protocol):
+    """The three matmuls of layers that share their inputs."""
+
+    def outputs(self, rows: Tensor, weights: Sequence[Tensor]) -> list[Tensor]:
+        """Return X Wᵀ for each weight."""
+
+    def input_gradient(self, grads: Sequence[Tensor], weights: Sequence[Tensor]) -> Tensor:
+        """Return Σ dY W."""
+
+    def weight_gradient(self, grad: Tensor, rows: Tensor, target: GradientTarget | None) -> Tensor | None:
+        """Return dYᵀ X, or add it to a target."""
+
+
+class OwnMatmuls:
+    """``Matmuls`` in the dtype of the tensors."""
+
+    def outputs(self, rows: Tensor, weights: Sequence[Tensor]) -> list[Tensor]:
+        """Return X Wᵀ for each weight."""
+        return [torch.mm(rows, weight.t()) for weight in weights]
+
+    def input_gradient(self, grads: Sequence[Tensor], weights: Sequence[Tensor]) -> Tensor:
+        """Return Σ dY W, added up within the matmuls."""
+        total = torch.mm(grads[0], weights[0])
+        for grad, weight in zip(grads[1:], weights[1:], strict=True):
+            torch.addmm(total, grad, weight, out=total)  # unlike addmm_, counters of operations know it
+        return total
+
+    def weight_gradient(self, grad: Tensor, rows: Tensor, target: GradientTarget | None) -> Tensor | None:
+        """Return dYᵀ X, or add it to a target."""
+        if target is None:
+            return torch.mm(grad.t(), rows)
+        total, has_sum = target
+        wider: dict[str, Any] = {} if total.dtype == grad.dtype else {"out_dtype": total.dtype}
+        if has_sum:
+            torch.addmm(total, grad.t(), rows, out=total, **wider)
+        else:
+            torch.mm(grad.t(), rows, out=total, **wider)
+        return None
+
+
+def weight_gradients(ctx: Any, grads: Sequence[Tensor], rows: Tensor) -> list[Tensor | None]:
+    """Return what autograd gets for the last inputs of a function, whose ``matmuls`` and ``sinks`` are set."""
+    needed = ctx.needs_input_grad[-len(grads) :]
+    return [
+        ctx.matmuls.weight_gradient(grad, rows, sink.claim() if sink else None) if is_needed else None
+        for grad, sink, is_needed in zip(grads, ctx.sinks, needed, strict=True)
+    ]
+
+
+def linear(inputs: Tensor, weight: Tensor, matmuls: Matmuls) -> Tensor:
+    """Return inputs Wᵀ, [..., N].
+
+    These are two functions, since one would save its inputs only after its matmul. A recomputation ends with
+    the last tensor that is saved, and so leaves out the last matmul of a block.
+    """
+    rows = inputs.flatten(0, -2)
+    stand_in = _LinearBackward.apply(rows, matmuls, weight)  # type: ignore[no-untyped-call]  # torch's
+    outputs: Tensor = _LinearForward.apply(stand_in, rows.detach(), matmuls, weight.detach())  # type: ignore[no-untyped-call]  # torch's
+    return outputs.view(*inputs.shape[:-1], len(weight))
+
+
+class _LinearBackward(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, rows: Tensor, matmuls: Matmuls, weight: Tensor) -> Tensor:
+        ctx.matmuls = matmuls
+        ctx.sinks = [sink_of(weight)]
+        ctx.save_for_backward(rows, weight)
+        return rows.new_empty(()).expand(len(rows), len(weight))
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        rows, weight = ctx.saved_tensors
+        grad_rows = ctx.matmuls.input_gradient(grads, [weight]) if ctx.needs_input_grad[0] else None
+        return grad_rows, None, *weight_gradients(ctx, grads, rows)
+
+
+class _LinearForward(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, stand_in: Tensor, rows: Tensor, matmuls: Matmuls, weight: Tensor) -> Tensor:
+        return matmuls.outputs(rows, [weight])[0]
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        return grads[0], None, None, None

@@ -1,0 +1,125 @@
+"""The queries and keys of each turn of ring attention, found once for all layers of a pass.
+
+With documents, the first turn is causal attention over packed sequences. In every other turn all keys come
+before all queries, so only one document can have both: its tokens form a rectangle that needs no mask, and
+without such a document the turn is skipped. FlashAttention takes both cases.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol, Self
+
+import torch
+from torch import Tensor
+
+from tokenmill.parallel.collectives import Group
+from tokenmill.parallel.parts import local_ranges
+
+__all__ = ["KeySpans", "RingTiles", "Tile", "document_tiles", "positions_of", "span_tiles"]
+
+_ALL = slice(None)
+
+
+class KeySpans(Protocol):
+    """The contiguous key range that each query attends to: a named tuple of two [B, S] int32 tensors."""
+
+    @property
+    def first(self) -> Tensor:
+        """The first key of each query."""
+
+    @property
+    def end(self) -> Tensor:
+        """The key after its last one."""
+
+    def _replace(self, *, first: Tensor, end: Tensor) -> Self: ...
+
+
+class Tile(NamedTuple):
+    """One call of an attention kernel."""
+
+    rows: slice
+    queries: slice
+    keys: slice
+    options: Mapping[str, Any]
+
+    def of_queries(self, tensor: Tensor) -> Tensor:
+        """Return the tile's part of [B, H, S, ...]."""
+        return tensor[self.rows, :, self.queries]
+
+    def of_keys(self, tensor: Tensor) -> Tensor:
+        """Return the tile's part of [B, KVH, K, D]."""
+        return tensor[self.rows, :, self.keys]
+
+
+@dataclass(frozen=True)
+class RingTiles:
+    """The tiles of each turn."""
+
+    turns: Sequence[Sequence[Tile]]
+
+
+def positions_of(seq_len: int, size: int, rank: int, order: str, device: torch.device) -> Tensor:
+    """Return the global positions of any rank's tokens."""
+    ranges = local_ranges(seq_len, size, rank, order)
+    return torch.cat([torch.arange(start, end, device=device) for start, end in ranges])
+
+
+def span_tiles(length: int, group: Group, order: str, spans: KeySpans | None) -> RingTiles:
+    """Return the tiles of a rank with ``length`` positions; ``spans`` is as in ``ring_attention``."""
+    turns: list[list[Tile]] = [[] for _ in group.ranks]
+    for turn, source, queries, keys in _blocks(length, group, order):
+        options: dict[str, Any] = {"causal": turn == 0}
+        if spans is not None:
+            positions = positions_of(length * group.size, group.size, source, order, group.device)[keys]
+            first, end = (
+                torch.searchsorted(positions, bound[:, queries].contiguous().long()).int()
+                for bound in (spans.first, spans.end)
+            )
+            options = {"mask": spans._replace(first=first, end=end)}
+        turns[turn].append(Tile(_ALL, queries, keys, options))
+    return RingTiles(turns)
+
+
+def document_tiles(
+    starts: Tensor, group: Group, order: str, pack: Callable[[list[int]], object]
+) -> RingTiles:
+    """Return the tiles of causal attention within documents.
+
+    Args:
+        starts: [B, seq_len] on the CPU: for every token of whole sequences, the position of its document.
+        group: ranks that share the sequences.
+        order: as in ``ring_attention``.
+        pack: returns the kernels' mask for sequences of some lengths in one row.
+    """
+    seq_len = starts.shape[1]
+    own = starts[:, positions_of(seq_len, group.size, group.rank, order, starts.device)]
+    turns: list[list[Tile]] = [[] for _ in group.ranks]
+    for row, documents in enumerate(own):
+        lengths = documents.unique_consecutive(return_counts=True)[1].tolist()
+        turns[0].append(Tile(slice(row, row + 1), _ALL, _ALL, {"mask": pack(lengths)}))
+    for turn, source, queries, keys in _blocks(own.shape[1], group, order)[1:]:
+        theirs = starts[:, positions_of(seq_len, group.size, source, order, starts.device)[keys]]
+        crossing = theirs[:, -1:]
+        counts = torch.stack([(each == crossing).sum(dim=1) for each in (own[:, queries], theirs)], dim=1)
+        for row, (num_queries, num_keys) in enumerate(counts.tolist()):
+            if num_queries:
+                firsts = slice(queries.start, queries.start + num_queries)
+                turns[turn].append(
+                    Tile(slice(row, row + 1), firsts, slice(keys.stop - num_keys, keys.stop), {})
+                )
+    return RingTiles(turns)
+
+
+def _blocks(length: int, group: Group, order: str) -> list[tuple[int, int, slice, slice]]:
+    """Return turn, source rank, queries and keys of each turn in which a key comes before a query."""
+    everything = slice(0, length)
+    blocks = [(0, group.rank, everything, everything)]
+    for turn in range(1, group.size):
+        source = (group.rank - turn) % group.size
+        if source < group.rank:  # in zigzag order its second chunk comes after both of ours
+            blocks.append(
+                (turn, source, everything, slice(0, length // 2) if order == "zigzag" else everything)
+            )
+        elif order == "zigzag":  # our first chunk comes before both of its chunks
+            blocks.append((turn, source, slice(length // 2, length), everything))
+    return blocks
