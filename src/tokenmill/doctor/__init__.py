@@ -1,6 +1,6 @@
 """``tokenmill doctor``: a short gang that checks a cluster, and the diagnosis of what its ranks recorded.
 
-    gang_size ──► job ──► rank ──► node_checks, kernel_checks, link_checks, model_checks
+    gang_size ──► job ──► rank ──► node_checks, kernel_checks, library_checks, link_checks, model_checks
               (config)      │      (timing, pairs; workloads has the models and layouts)
                             ▼
                          journal   one file per rank, rewritten at every check: it outlives a hang

@@ -29,6 +29,7 @@ _NETWORK_FIX = (
     "GLOO_SOCKET_IFNAME there choose the network interface"
 )
 _KERNEL_FIX = "triton: false in a job's config replaces Triton's kernels by torch's operations"
+_LIBRARY_FIX = "jobs use the slower reference instead; try another version of the library or of Triton"
 _MAX_LISTED = 3
 
 
@@ -152,6 +153,8 @@ def _title(check: str) -> str:
 def _fix(checks: Sequence[str]) -> str:
     if any(name.startswith(("connect", "collective", "node link", "network link")) for name in checks):
         return _NETWORK_FIX
+    if checks and all(name.startswith("library") for name in checks):
+        return _LIBRARY_FIX
     return _KERNEL_FIX if any(name.startswith("kernel") for name in checks) else ""
 
 

@@ -25,6 +25,7 @@ from tokenmill.kernels.attention import (
     document_spans,
     packed_sequences,
 )
+from tokenmill.kernels.checks import LibraryCheck, measure_deviation
 from tokenmill.kernels.log_probabilities import log_probabilities
 from tokenmill.kernels.paged_flash import PageTable, count_parts, paged_attention
 
@@ -48,27 +49,10 @@ class KernelCase:
     has_gradients: bool = True
 
 
-def _results(function: Callable[..., Any], inputs: Sequence[Tensor], *, has_gradients: bool) -> list[Tensor]:
-    """Outputs, then the gradients of the inputs for random gradients of the outputs."""
-    leaves = [each.clone().requires_grad_(has_gradients) for each in inputs]
-    result = function(*leaves)
-    outputs = [result] if isinstance(result, Tensor) else list(result)
-    if has_gradients:
-        random = torch.Generator().manual_seed(1)
-        weights = [torch.randn(each.shape, generator=random).bfloat16().to(each) for each in outputs]
-        outputs += torch.autograd.grad(outputs, leaves, weights)
-    return [each.detach().cpu().float() for each in outputs]
-
-
 def compare(case: KernelCase, device: torch.device, dtype: torch.dtype) -> CheckResult:
     """Largest deviation of a kernel from its reference, and the tolerance of the dtype."""
-    random = torch.Generator().manual_seed(0)
-    inputs = [torch.randn(shape, generator=random).to(dtype) for shape in case.shapes]
-    actual = _results(case.kernel, [each.to(device) for each in inputs], has_gradients=case.has_gradients)
-    expected = _results(case.reference, [each.float() for each in inputs], has_gradients=case.has_gradients)
-    pairs = zip(actual, expected, strict=True)
-    error = error_of(*(float((ours - exact).abs().max() / exact.abs().max()) for ours, exact in pairs))
-    return {"error": error, "tolerance": _TOLERANCES[dtype]}
+    check = LibraryCheck(name="", dtype=dtype, **vars(case))
+    return {"error": error_of(measure_deviation(check, device)), "tolerance": _TOLERANCES[dtype]}
 
 
 def check_kernels(journal: CheckJournal, device: torch.device, dtype: torch.dtype) -> None:

@@ -8,6 +8,7 @@ from tokenmill.doctor import link_checks, model_checks, node_checks
 from tokenmill.doctor.config import DoctorConfig
 from tokenmill.doctor.journal import CheckJournal
 from tokenmill.doctor.kernel_checks import check_kernels
+from tokenmill.doctor.library_checks import check_libraries
 from tokenmill.doctor.pairs import network_partners
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError
@@ -77,4 +78,6 @@ def _check_device(
     with journal.check("speed/memory") as result:
         result.update(node_checks.memory_speed(device))
     check_kernels(journal, device, dtype)
+    if device.type == "cuda":
+        check_libraries(journal, device)
     task.world.barrier()

@@ -82,7 +82,11 @@ def _verdict(evidence: Evidence, check: str) -> tuple[str, str, str]:
 
 def kernel_table(evidence: Evidence) -> EstimateTable:
     """Every kernel with its largest deviation on any rank."""
-    rows = ((name, *_verdict(evidence, f"kernel/{name}")) for name in evidence.names("kernel"))
+    rows = (
+        (name, *_verdict(evidence, f"{group}/{name}"))
+        for group in ("kernel", "library")
+        for name in evidence.names(group)
+    )
     return _table("Kernels against their references", ("kernel", "state", "deviation", "allowed"), rows)
 
 

@@ -5,22 +5,26 @@ block-diagonal. Tolerances of the Triton version against float64: at most twice 
 version in the same dtype, outputs and gradients.
 """
 
-from collections.abc import Mapping
+import functools
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 
+from tokenmill.kernels.checks import LibraryCheck, passes
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, tuned, use_triton
 
-__all__ = ["grouped_mm", "grouped_mm_reference"]
+__all__ = ["grouped_mm", "grouped_mm_checks", "grouped_mm_reference"]
 
 _CONFIGS = (
     {"BLOCK_M": 32, "BLOCK_N": 32, "BLOCK_K": 32, "num_warps": 4, "num_stages": 2},
     {"BLOCK_M": 64, "BLOCK_N": 128, "BLOCK_K": 64, "num_warps": 4, "num_stages": 3},
     {"BLOCK_M": 128, "BLOCK_N": 128, "BLOCK_K": 64, "num_warps": 8, "num_stages": 3},
 )
+_ZERO_PARTS = 32
+_ZERO_BLOCK = 2048
 
 
 def grouped_mm_reference(inputs: Tensor, weight: Tensor, ends: Tensor) -> Tensor:
@@ -32,6 +36,8 @@ def grouped_mm_reference(inputs: Tensor, weight: Tensor, ends: Tensor) -> Tensor
 
 def grouped_mm_torch(inputs: Tensor, weight: Tensor, ends: Tensor) -> Tensor:
     """Torch's own kernel; arguments as in ``grouped_mm``, float32 and bfloat16."""
+    if weight.is_cuda and weight.requires_grad:
+        weight = apply(_ZeroIdleGradients, weight, ends)
     product = functional.grouped_mm(inputs, weight.transpose(-1, -2), offs=ends)
     result: Tensor = apply(_DenseGradient, product)
     return result
@@ -57,11 +63,32 @@ def grouped_mm(inputs: Tensor, weight: Tensor, ends: Tensor) -> Tensor:
     """
     if inputs.dtype != weight.dtype or inputs.shape[0] == 0 or inputs.dtype == torch.float64:
         return grouped_mm_reference(inputs, weight, ends)
-    if _torch_holds(inputs, weight) and not _prefers_triton(inputs, weight):
+    suits_torch = _torch_holds(inputs, weight) and not _prefers_triton(inputs, weight)
+    if suits_torch and (not inputs.is_cuda or passes(_CHECK, inputs.device)):
         return grouped_mm_torch(inputs, weight, ends)
     if use_triton(inputs, weight):
         return grouped_mm_triton(inputs, weight, ends)
     return grouped_mm_reference(inputs, weight, ends)
+
+
+def _with_idle_experts(function: Callable[..., Tensor], inputs: Tensor, weight: Tensor) -> Tensor:
+    """Multiply twice, so that the gradient of an idle expert is likely to get memory that was written."""
+    shares = [0, 70, 70, 71, len(inputs)], [9, 9, 80, len(inputs), len(inputs)]
+    ends = torch.tensor(shares, dtype=torch.int32, device=inputs.device)
+    return torch.cat([function(inputs, weight.clone(), each.clone()) for each in ends])
+
+
+_CHECK = LibraryCheck(
+    name="torch's grouped matmul",
+    kernel=functools.partial(_with_idle_experts, grouped_mm_torch),
+    reference=functools.partial(_with_idle_experts, grouped_mm_reference),
+    shapes=[(200, 128), (5, 96, 128)],
+)
+
+
+def grouped_mm_checks(device: torch.device) -> list[LibraryCheck]:
+    """Return the check of torch's kernel, if a GPU has the bfloat16 that it needs."""
+    return [_CHECK] if torch.cuda.get_device_capability(device) >= (8, 0) else []
 
 
 def _torch_holds(inputs: Tensor, weight: Tensor) -> bool:
@@ -87,6 +114,35 @@ class _DenseGradient(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grad_outputs: Tensor) -> Tensor:
         return grad_outputs[0].contiguous()
+
+
+class _ZeroIdleGradients(torch.autograd.Function):
+    """Zeroes the gradients of experts without tokens, which torch may leave unwritten (pytorch#172439)."""
+
+    @staticmethod
+    def forward(ctx: Any, weight: Tensor, ends: Tensor) -> Tensor:
+        ctx.save_for_backward(ends)
+        return weight.view_as(weight)
+
+    @staticmethod
+    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, None]:
+        [ends] = ctx.saved_tensors
+        [grad] = grad_outputs
+        if not use_triton(grad) or not (grad.is_contiguous() or grad.mT.is_contiguous()):
+            is_idle = ends.diff(prepend=ends.new_zeros(1)) == 0
+            return grad.masked_fill(is_idle[:, None, None], 0), None
+        _zero_idle_kernel[(len(grad), _ZERO_PARTS)](grad, ends, grad[0].numel(), BLOCK=_ZERO_BLOCK)
+        return grad, None
+
+
+@jit
+def _zero_idle_kernel(grad: Value, ends: Value, size: Value, BLOCK: constexpr) -> None:
+    """Zero a part of an idle expert's gradient; unlike a mask, it does not touch those of other experts."""
+    expert = tl.program_id(0)
+    if tl.load(ends + expert) == tl.load(ends + expert - 1, mask=expert > 0, other=0):
+        for start in range(tl.program_id(1) * BLOCK, size, tl.num_programs(1) * BLOCK):
+            places = start + tl.arange(0, BLOCK)
+            tl.store(grad + expert.to(tl.int64) * size + places, 0.0, mask=places < size)
 
 
 @jit

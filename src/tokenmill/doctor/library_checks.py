@@ -1,0 +1,24 @@
+"""The table of the checks that jobs make before they use a library's kernel; see ``kernels.checks``."""
+
+from collections.abc import Callable, Sequence
+
+import torch
+
+from tokenmill.doctor.journal import CheckJournal, error_of
+from tokenmill.kernels.checks import LibraryCheck, measure_deviation
+from tokenmill.kernels.grouped_mm import grouped_mm_checks
+
+__all__ = ["check_libraries"]
+
+LIBRARIES: tuple[Callable[[torch.device], Sequence[LibraryCheck]], ...] = (
+    grouped_mm_checks,
+)  # fmt: skip
+"""Each row returns its checks for a GPU: none if the library is not installed or not made for that GPU."""
+
+
+def check_libraries(journal: CheckJournal, device: torch.device) -> None:
+    """Compare the kernels of all libraries that a job could use on a GPU."""
+    for list_checks in LIBRARIES:
+        for check in list_checks(device):
+            with journal.check(f"library/{check.name}") as result:
+                result.update(error=error_of(measure_deviation(check, device)), tolerance=check.tolerance)
