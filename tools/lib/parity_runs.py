@@ -3,9 +3,11 @@
 tools/compare/parity prints the differences, tests/training/test_parity.py holds them to their bounds.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
+from unittest import mock
 
 import numpy as np
 import torch
@@ -209,9 +211,22 @@ class Variant:
 
     optimizer: Literal["adamw", "muon"] = "adamw"
     mask_documents: bool = False
+    as_on_gpus: bool = False
+    """See ``gpu_paths``; one process, the reference, never takes them."""
 
 
 PLAIN, MUON_AND_MASKS = Variant(), Variant(optimizer="muon", mask_documents=True)
+AS_ON_GPUS = Variant(mask_documents=True, as_on_gpus=True)
+
+
+@contextlib.contextmanager
+def gpu_paths() -> Iterator[None]:
+    """Give tiny models on a CPU the buckets, messages and fused losses that large ones have on GPUs."""
+    with (
+        mock.patch("tokenmill.parallel.devices.GPU_PATH_DEVICES", {"cpu"}),
+        mock.patch("tokenmill.parallel.parts.MIN_OWN_BUCKET_VALUES", 1),
+    ):
+        yield
 
 
 def make_learner(
@@ -251,13 +266,19 @@ def train(
     variant: Variant = PLAIN,
 ) -> Trace:
     """Train some steps and record everything."""
-    learner = make_learner(world, model, parallel, dtype, variant)
+    with gpu_paths() if variant.as_on_gpus else contextlib.nullcontext():
+        return _trace(
+            make_learner(world, model, parallel, dtype, variant), num_steps, overlap=variant.as_on_gpus
+        )
+
+
+def _trace(learner: Learner, num_steps: int, *, overlap: bool) -> Trace:
     losses, norms, valid_here = [], [], []
     first: list[Piece] = []
     batches = vars(Learner)["_batches"]
     for step in range(1, num_steps + 1):
         valid_here.append(sum(batch.num_valid for batch in batches(learner, step)))
-        result = learner.learn(step)
+        result = learner.learn(step, overlap=overlap)
         losses.append(result.loss)
         norms.append(result.gradient_norm)
         # the optimizer has scaled them by the clipping factor, the same on every rank
@@ -287,7 +308,14 @@ def alone(
 ) -> Trace:
     """The training on one process, without buckets of rows."""
     world = World(rank=0, mesh=Mesh(), device=torch.device("cpu"), store=None, timeout_seconds=1)
-    return train(world, model, ParallelConfig(shard_optimizer=False), num_steps, dtype, variant)
+    return train(
+        world,
+        model,
+        ParallelConfig(shard_optimizer=False),
+        num_steps,
+        dtype,
+        replace(variant, as_on_gpus=False),
+    )
 
 
 def whole(pieces: Iterable[Piece]) -> dict[str, Tensor]:

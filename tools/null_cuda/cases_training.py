@@ -33,6 +33,7 @@ from tokenmill.training.learner import Learner, build_learner
 from tokenmill.training.loader import Batch
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.planning.activations import MEAN_EXPERT_LOAD
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__: list[str] = []
@@ -59,8 +60,9 @@ def _planned(name: str, job: str) -> tuple[TrainerConfig, int, Mapping[str, Any]
     return replace(config, dtype=dtype), max(found.resources.tasks, 1), asked
 
 
-def _learner(config: TrainerConfig, rank: int, world_size: int) -> Learner:
+def _learner(config: TrainerConfig, rank: int, world_size: int, expert_load: float = 1) -> Learner:
     model = config.model or preset(config.preset, config.vocab_size or 32_000)
+    one_rank.load_experts_evenly(expert_load)
     world = one_rank.world_of(rank, config.parallel.mesh(world_size))
     return build_learner(
         config, model, world, one_rank.loader(config.seq_len, mask_documents=config.mask_documents)
@@ -70,7 +72,7 @@ def _learner(config: TrainerConfig, rank: int, world_size: int) -> Learner:
 def _recipe(name: str, job: str, *, is_last: bool = False) -> Rows:
     """Two steps of one rank. Memory is held against the plan where it matters: from 10 GB on."""
     config, world_size, asked = _planned(name, job)
-    learner = _learner(config, world_size - 1 if is_last else 0, world_size)
+    learner = _learner(config, world_size - 1 if is_last else 0, world_size, MEAN_EXPERT_LOAD)
     learner.learn(1)
     with counting() as counts:
         learner.learn(2)
@@ -89,8 +91,7 @@ def _register_recipes() -> None:
     for path in sorted((ROOT / "configs/recipes").glob("*.yaml")):
         jobs = yaml.safe_load(path.read_text())["jobs"]
         trainings = [name for name, job in jobs.items() if job["entry"] == _TRAINER]
-        # the sizes of the experts' messages are values, so that recipe is among the computing cases
-        for job in trainings[: 0 if path.stem == "moe" else 1]:
+        for job in trainings[:1]:
             case(path.stem, mode="count", is_quick=path.stem == "llama-1.2b")(
                 functools.partial(_recipe, path.stem, job)
             )
@@ -149,6 +150,9 @@ LAYOUTS: Mapping[str, tuple[int, dict[str, Any]]] = {
     "pp 3, breadth-first": (3, {"pp": 3, "pipeline": "breadth-first", "chunks_per_rank": 2}),
     "pp 2, cp 2": (4, {"pp": 2, "cp": 2}),
     "pp 2, dp 2, Muon": (4, {"pp": 2, "optimizer": "muon"}),
+    "ep 2, dp 4": (4, {"ep": 2, "sharding": "gradients", "recompute": "selective"}),
+    "ep 2, pp 2": (4, {"ep": 2, "pp": 2, "recompute": "full"}),
+    "ep 2, tp 2, FSDP": (4, {"ep": 2, "tp": 2, "sequence_parallel": True, "sharding": "parameters"}),
     "cp 4": (4, {"cp": 4}),
     "pp 2, tp 2, dp 2, interleaved": (8, {"pp": 2, "tp": 2, "sequence_parallel": True, **_INTERLEAVED}),
 }
@@ -157,6 +161,7 @@ LAYOUTS: Mapping[str, tuple[int, dict[str, Any]]] = {
 def _two_steps(options: Mapping[str, Any], world_size: int, rank: int) -> None:
     parallel = ParallelConfig(**{key: value for key, value in options.items() if key != "optimizer"})
     model = replace(preset("llama-10m", 512), num_layers=8, attention_soft_cap=30.0)  # which Triton tunes
+    model = replace(model, experts=_EXPERTS) if parallel.ep > 1 else model
     batch_size = 4 * parallel.pp * parallel.mesh(world_size).dp // 2
     config = TrainerConfig(
         model=model, dtype="bfloat16", parallel=parallel, microbatch_size=1, batch_size=batch_size

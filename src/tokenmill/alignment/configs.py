@@ -218,6 +218,10 @@ class OfflineConfig(TuningConfig):
         super().__post_init__()
         check_range(self, "max_total_tokens", at_least=0, finite=True)
 
+    def work(self, inputs: Collection[str]) -> Work:
+        """Models and batches of SFT with these inputs."""
+        return replace(super().work(inputs), has_fused_loss=True)
+
     def within_tokens(self, num_examples: int, mean_tokens: float) -> "OfflineConfig":
         """The config with fewer epochs if examples of this mean length would pass ``max_total_tokens``.
 

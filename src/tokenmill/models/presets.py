@@ -76,6 +76,14 @@ PRESETS: Mapping[str, TransformerConfig] = MappingProxyType(
         "mixtral-8x7b": _mixtral(4096, 32, (32, 8), 14_336),
         "mixtral-8x": _mixtral(768, 12, (12, 4), 2048),
         "mixtral-8x-cpu": _mixtral(256, 4, (4, 2), 352),
+        # Qwen/Qwen3-30B-A3B, its config.json, but with the balance loss of the other presets
+        "qwen3-30b-a3b": replace(
+            _mixtral(2048, 48, (32, 4), 6144),
+            head_dim=128,
+            qk_norm="head",
+            norm_eps=1e-6,
+            experts=ExpertsConfig(num_experts=128, num_active=8, intermediate_size=768, balance_loss=0.01),
+        ),
         # state-spaces/mamba2-130m, its config.json; and one for CPUs
         "mamba2-130m": _mamba2(768, 24),
         "mamba2-cpu": _mamba2(256, 8),

@@ -299,13 +299,16 @@ class _Stage:
             return HeadBytes(
                 kept=hidden * (1 + load.exact // load.short), forward=2 * hidden, backward=2 * hidden
             )
+        learns = self._learns_all or "head" in self._saved
+        if self._setup.is_gpu and self._setup.work.has_fused_loss:
+            fused = layout.fused_loss_bytes()
+            return fused if learns else replace(fused, kept=2 * hidden, backward=hidden)
         rows = min(
             load.tokens, max(1, CHUNK_VALUES["cuda" if self._setup.is_gpu else "cpu"] // sizes.vocab_size)
         )
         local_vocab = -(-sizes.vocab_size // self._mesh.tp)
         short = rows * local_vocab * load.short if load.short < load.exact else 0
         exact = rows * local_vocab * load.exact * (2 if sizes.logit_soft_cap else 1)
-        learns = self._learns_all or "head" in self._saved
         gradient_bytes = load.exact + (load.short if load.short < load.exact else 0)  # summed, then rounded
         return HeadBytes(
             kept=2 * hidden + exact,

@@ -53,5 +53,7 @@ class Work:
     """As ``LoraConfig.layers``."""
     lora_saved: tuple[str, ...] = ()
     """As ``LoraConfig.modules_to_save``."""
+    has_fused_loss: bool = False
+    """True if all tokens weigh the same, so that a GPU computes the loss as in pretraining."""
     offloads: tuple[bool, ...] = (False,)
     """Values of ``offload`` to choose from."""

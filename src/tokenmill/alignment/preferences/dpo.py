@@ -85,7 +85,7 @@ class DpoConfig(OfflineConfig):
 
     def work(self, inputs: Collection[str]) -> Work:
         """Models and batches of a job with these inputs."""
-        work = super().work(inputs)
+        work = replace(super().work(inputs), has_fused_loss=False)
         if self.loss == "kto":  # it scores the mismatched answers of a batch first
             return replace(work, num_scored=max(work.num_scored, self.max_batch_size))
         return replace(work, num_answers=2)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 __all__ = ["AttentionMixer", "LatentMixer"]
 
-_RING_SLOWDOWN = 1.5  # ring attention runs Triton kernels on tiles instead of the vendor's
+_RING_SLOWDOWN = 1.45  # ring attention runs FlashAttention instead of cuDNN, and merges its parts
 _MAX_SHORT_KEYS = 128  # up to this many keys, the CPU kernel saves all attention weights
 
 
@@ -198,9 +198,3 @@ def _qkv_size(config: ModelConfig, layer: int) -> int:
 def _expanded_tables(load: LocalMicrobatch, query: int, key: int) -> int:
     """Return the bytes of a block's copies of the RoPE tables, one per head."""
     return 2 * load.length * load.short * (query if query == key else query + key)
-
-
-def _ring_steps(load: LocalMicrobatch) -> float:
-    """Count the ring steps in which the busiest rank attends, in full sets of its queries."""
-    cp = load.mesh.cp
-    return cp if load.context_order == "contiguous" else 1 + (cp - 1) * 0.5

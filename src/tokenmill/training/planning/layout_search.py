@@ -220,6 +220,9 @@ def remedies(asked: TrainingLayout, hardware: Hardware, most_bytes: float) -> li
     tried: dict[str, TrainingLayout] = {}
 
     def change(text: str, *, microbatch_size: int = size, **values: object) -> None:
+        if "recompute" in values and parallel.recompute_layers:
+            values["recompute_layers"] = 0
+            text += ", parallel.recompute_layers=0"
         changed = replace(parallel, **values)  # type: ignore[arg-type]  # each value is of its field's type
         tried[text] = replace(asked, microbatch_size=microbatch_size, parallel=changed)
 

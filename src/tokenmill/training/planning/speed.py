@@ -1,7 +1,7 @@
 """Analytical model of the step time, from a description of the hardware.
 
     block      matmuls and attention at fractions of peak FLOP/s, the rest at memory bandwidth, bounded by
-               kernel launch time; tensor and expert parallel communication is not overlapped
+               kernel launch time; a fixed share of tensor and expert parallel communication is exposed
     stage      its blocks, embedding, output layer; gathering and reducing sharded units, where a block's
                computing does not hide it
     passes     the pipeline schedule, simulated with the time of each stage
@@ -20,6 +20,7 @@ from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import ideal_bubble, simulate
+from tokenmill.training.parallel_config import Recompute
 from tokenmill.training.planning.memory import TrainingLayout
 from tokenmill.training.planning.model_states import chunk_states, sharded_states
 
@@ -27,6 +28,8 @@ __all__ = ["Speed", "speed_of"]
 
 _LAUNCHES = 24  # kernels of a block's forward pass, fused; twice as many in the backward pass
 _BACKWARD_RATIO = 2.0  # a matmul's backward pass is two matmuls, for the gradients of input and weight
+_EXPOSED_TP = 0.75  # the sum of the inputs' gradient overlaps with the matmuls of the weights' gradients
+_EXPOSED_EP = 0.6  # one half of the tokens travels while the other is computed, which slows that a little
 _BUCKET_BYTES = 200_000_000
 
 
@@ -117,10 +120,20 @@ def _work(layout: TrainingLayout, layer: int) -> tuple[float, float, float]:
     width = model.intermediate_size
     if model.experts is not None and model.has_experts(layer):
         width = model.experts.num_active * model.experts.intermediate_size
-        moved += 6.0 * tokens * model.experts.num_active * model.hidden_size
+        # Each gather reads and writes all rows: two of them, or four with an exchange; then they are summed.
+        passes = 10.0 if layout.mesh.ep > 1 else 6.0
+        moved += passes * tokens * model.experts.num_active * model.hidden_size
     moved += 3.0 * tokens * width / tp
     matmuls = 2.0 * model.active_matrices(layer) / tp * tokens
     return matmuls, attention, moved * short * (1 if load.is_fused else 2)
+
+
+def _last_matmul_flops(layout: TrainingLayout, layer: int) -> float:
+    """Return the FLOPs of a dense MLP's last matmul if nothing saves its result, so it is not recomputed."""
+    model = layout.model.of_layer(layer)
+    if model.norms != "before" or model.has_experts(layer) or model.feed_forward:
+        return 0.0
+    return 2.0 * layout.load.tokens * model.hidden_size * model.intermediate_size / layout.mesh.tp
 
 
 @functools.lru_cache(maxsize=4096)
@@ -153,25 +166,28 @@ class _CostModel:
         bandwidth = link_bandwidth(self.hardware, size, stride)
         return num_bytes / bandwidth + messages * self.hardware.latency_seconds if bandwidth else 0.0
 
-    def block(self, layer: int) -> dict[str, float]:
+    def block(self, layer: int, recompute: Recompute) -> dict[str, float]:
         """Return the forward and backward seconds of one microbatch through a block, by category."""
         matmul_flops, attention_flops, moved_bytes = _work(self.layout, layer)
         traffic = _traffic(self.layout, layer)
         matmuls = self.compute(matmul_flops)
         attention = self.compute(attention_flops, attention=True)
         moved = moved_bytes / self.hardware.memory_bandwidth
-        recomputed = {"none": 0.0, "selective": moved, "full": matmuls + attention + moved}
+        repeated = self.compute(matmul_flops - _last_matmul_flops(self.layout, layer))
+        recomputed = {"none": 0.0, "selective": moved, "full": repeated + attention + moved}
         # attention's backward pass recomputes the scores: five matmuls instead of two
-        passes = 3 * (matmuls + moved) + 3.5 * attention + recomputed[self.layout.parallel.recompute_kind]
+        passes = 3 * (matmuls + moved) + 3.5 * attention + recomputed[recompute]
         launched = 3 * _LAUNCHES * self.hardware.launch_seconds
-        is_full = self.layout.parallel.recompute_kind == "full"
+        is_full = recompute == "full"
         regions = 1 + self.layout.model.has_mlp(layer)
-        tp = self.send("tp", traffic["tp"] * (1.25 if is_full else 1), 4 * regions)
+        again = 0.25 if is_full else 0.0
+        is_gpu = self.layout.is_gpu
+        tp = self.send("tp", traffic["tp"] * (again + (_EXPOSED_TP if is_gpu else 1)), 4 * regions)
         ring = self.send("cp", traffic["cp"], 2 * self.layout.mesh.cp)
         return {
             "products, attention": max(passes, launched),
             "tp": tp,
-            "ep": self.send("ep", traffic["ep"] * (1.5 if is_full else 1), 4),
+            "ep": self.send("ep", traffic["ep"] * (again + (_EXPOSED_EP if is_gpu else 1)), 4),
             "cp": max(0.0, ring - 3.5 * attention),
         }
 
@@ -180,8 +196,13 @@ class _CostModel:
         model = self.layout.model
         load = self.layout.load
         total = {"products, attention": 0.0, "tp": 0.0, "ep": 0.0, "cp": 0.0}
-        for layer, count in _equal_layers(model, chunk.first_layer, chunk.end_layer):
-            for name, seconds in self.block(layer).items():
+        parallel = self.layout.parallel
+        middle = min(chunk.end_layer, chunk.first_layer + (parallel.recompute_layers or model.num_layers))
+        kinds = _equal_layers(model, chunk.first_layer, middle) + _equal_layers(
+            model, middle, chunk.end_layer
+        )
+        for layer, count in kinds:
+            for name, seconds in self.block(layer, parallel.recompute_of(layer - chunk.first_layer)).items():
                 total[name] += count * seconds
         if chunk.has_head:
             scores = load.tokens * model.vocab_size / self.layout.mesh.tp
