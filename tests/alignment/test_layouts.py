@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from alignment_ranks import gradients
+from alignment_ranks import gradients, gradients_as_on_gpus
 from gemma4_options import GEMMA4, GEMMA4_EXPERTS
 from lib.alignment_jobs import METHODS, metrics_of, task_of, write_model
 from lib.ranks import pool, succeeded
@@ -83,7 +83,7 @@ MAX_ERROR = 5e-11  # rounding in float64 is a hundred times larger in Gemma 4 th
 LAYOUTS = [{}, {"tp": 2}, {"pp": 2}, {"cp": 2}, {"tp": 2, "sequence_parallel": True, "recompute": "full"}]
 
 
-def compare(method, inputs, folder, layouts, microbatches=(), num_ranks=2, **options):
+def compare(method, inputs, folder, layouts, microbatches=(), num_ranks=2, program=gradients, **options):
     module, _, own = METHODS[method]
     config = COMMON | own
     expected = gradients(None, module, config | {"microbatch_tokens": 10_000}, folder / "one", inputs)
@@ -99,9 +99,7 @@ def compare(method, inputs, folder, layouts, microbatches=(), num_ranks=2, **opt
         )
         same(
             expected,
-            succeeded(
-                pool(num_ranks).run(gradients, module, divided, folder / str(place), inputs, mesh=mesh)
-            ),
+            succeeded(pool(num_ranks).run(program, module, divided, folder / str(place), inputs, mesh=mesh)),
         )
 
 
@@ -157,6 +155,14 @@ def test_embedding_and_head_beside_adapters(model, small, tmp_path, monkeypatch)
     monkeypatch.setitem(METHODS, "saved", ("sft", "conversations", {"lora": lora}))
     inputs = small["conversations"] | {"checkpoint": write_model(tmp_path, MODELS[model])["checkpoint"]}
     compare("saved", inputs, tmp_path, [*LAYOUTS, ZERO2, FSDP])
+
+
+@pytest.mark.slow_except("sft")
+@pytest.mark.parametrize("method", ["sft", "qlora", "dpo", "reward model", "ppo"])
+def test_the_fused_loss_and_the_late_gather_of_gpus(method, small, tmp_path):
+    compare(
+        method, small[METHODS[method][1]], tmp_path, [*LAYOUTS, ZERO2, FSDP], program=gradients_as_on_gpus
+    )
 
 
 def test_sharded_frozen_models_are_dropped_and_read_again(small, tmp_path):

@@ -5,6 +5,7 @@ from dataclasses import replace
 from unittest import mock
 
 from lib.alignment_jobs import run_task, task_of
+from lib.parity_runs import gpu_paths
 
 from tokenmill.alignment import session
 from tokenmill.alignment.updater import Updater
@@ -23,6 +24,11 @@ def gradients(world, module, config, folder, inputs):
         return update(self, step, metrics)
 
     return found, _run(world, module, config, folder, inputs, noted)
+
+
+def gradients_as_on_gpus(*arguments):
+    with gpu_paths():
+        return gradients(*arguments)
 
 
 def _run(world, module, config, folder, inputs, noted):

@@ -41,8 +41,10 @@ from tokenmill.kernels.attention import (
     document_spans,
     soft_capped_backward,
 )
+from tokenmill.kernels.attention_merge import merge_attention
 from tokenmill.kernels.cross_entropy import IGNORED, VocabularyRows, chunk_reference, chunk_triton
 from tokenmill.kernels.flash import flash_backward, flash_forward
+from tokenmill.kernels.fp8 import E4M3, E5M2, Quantized, quantize_reference, quantize_triton
 from tokenmill.kernels.grouped_mm import grouped_mm_reference, grouped_mm_triton
 from tokenmill.kernels.norm import (
     add_rms_norm_reference,
@@ -54,9 +56,10 @@ from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpac
 from tokenmill.kernels.paged_flash import paged_attention_reference, paged_attention_triton
 from tokenmill.kernels.rope import apply_rope_reference, apply_rope_triton, rope_tables
 from tokenmill.kernels.ssd import ssd_chunked, ssd_triton
-from tokenmill.kernels.swiglu import swiglu_reference, swiglu_triton
+from tokenmill.kernels.swiglu import scaled_swiglu_triton, swiglu_reference, swiglu_triton
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
+from tokenmill.parallel.context_parallel import _merge
 
 DTYPES = ("float32", "float16", "bfloat16")
 Row = tuple[str, float, float, str]
@@ -183,6 +186,41 @@ def swiglu(compare: Comparison) -> None:
     """More than one block, the last one not full."""
     inputs = [compare.draw(3, 555), compare.draw(3, 555)]
     compare.gradients("", inputs, swiglu_triton, swiglu_reference)
+    inputs = [compare.draw(9, 1100), compare.draw(9, 1100), compare.draw(9, 1)]
+    compare.gradients(
+        "scaled", inputs, scaled_swiglu_triton, lambda x, y, factors: swiglu_reference(x, y) * factors
+    )
+
+
+def merge(compare: Comparison) -> None:
+    """Into a part of the queries, some of which have seen no key so far."""
+
+    def merged(
+        function: Callable[..., None], out: Tensor, lse: Tensor, *part: Tensor
+    ) -> tuple[Tensor, Tensor]:
+        exact = torch.promote_types(out.dtype, torch.float32)
+        whole = out.to(exact, copy=True).transpose(1, 2), lse.to(exact, copy=True)
+        whole[1][:, :, 5:8] = float("-inf")
+        function([each[:, :, 4:] for each in whole], (part[0], part[1].to(exact)))
+        return whole[0].to(out.dtype), whole[1].to(out.dtype)
+
+    inputs = [compare.draw(*shape) for shape in ((2, 25, 3, 12), (2, 3, 25), (2, 3, 21, 12), (2, 3, 21))]
+    compare.values(
+        "", inputs, lambda *each: merged(merge_attention, *each), lambda *each: merged(_merge, *each)
+    )
+
+
+def fp8(compare: Comparison) -> None:
+    """Scales, strides and padding. The values need no rounding, which the interpreter gets wrong for FP8."""
+
+    def restored(function: Callable[..., Quantized], matrix: Tensor) -> tuple[Tensor, ...]:
+        both = function(matrix, E4M3), function(matrix.t(), E5M2)
+        return tuple((values.float() * scale).to(matrix.dtype) for values, scale in both)
+
+    inputs = [(3 * compare.draw(70, 67)).round().clamp(-7, 7)]
+    compare.values(
+        "", inputs, lambda x: restored(quantize_triton, x), lambda x: restored(quantize_reference, x)
+    )
 
 
 def _heads(compare: Comparison, num_queries: int, num_keys: int, heads: tuple[int, int, int]) -> list[Tensor]:
@@ -424,6 +462,8 @@ CASES: dict[str, Callable[[Comparison], None]] = {
     "add_norm": add_norm,
     "rope": rope,
     "swiglu": swiglu,
+    "merge": merge,
+    "fp8": fp8,
     "cross_entropy": cross_entropy,
     "grouped_mm": grouped_mm,
     "packed_products": packed_products,

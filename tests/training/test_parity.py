@@ -11,6 +11,7 @@ from compare.families import FAMILIES, options_of
 from gemma4_options import GEMMA4, GEMMA4_EXPERTS
 from lib import parity_runs
 from lib.parity_runs import (
+    AS_ON_GPUS,
     EIGHT_RANKS,
     FOUR_RANKS,
     MODELS,
@@ -258,6 +259,29 @@ def test_muon_and_masked_documents(layout: str) -> None:
     """The hybrid has matrices of attention, of Mamba-2 and in stacks of experts."""
     check("hybrid", LAYOUTS[layout], num_steps=2, variant=MUON_AND_MASKS)
     assert alone("hybrid", 2, MUON_AND_MASKS).losses[0] != alone("hybrid", 3).losses[0]
+
+
+@pytest.mark.slow_except("tp+sp", "fsdp", "ep")
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_the_buckets_and_messages_of_gpus(layout: str) -> None:
+    """The one process adds its gradients in another order, so not even a pipeline has its bits."""
+    check("hybrid", replace(LAYOUTS[layout], is_exact=False), num_steps=2, variant=AS_ON_GPUS)
+
+
+@pytest.mark.slow_except("llama tied-dp+zero1-full", "llama tied-zero2-selective", "gemma4 experts-ep-full")
+@pytest.mark.parametrize("kind", ["selective", "full"])
+@pytest.mark.parametrize(
+    ("model", "layout"),
+    [
+        *itertools.product(["llama tied"], ["dp", "dp+zero1", "zero2", "fsdp", "tp+sp"]),
+        *itertools.product(["gemma4 experts", "soft caps, sinks, experts with biases"], ["ep", "cp-zigzag"]),
+        ("gemma4", "cp-zigzag"),
+        ("gemma4", "fsdp"),
+    ],
+)
+def test_some_blocks_are_recomputed_as_on_gpus(model: str, layout: str, kind: str) -> None:
+    options = {**LAYOUTS[layout].options, "recompute": kind, "recompute_layers": 3}
+    check(model, replace(LAYOUTS[layout], options=options), num_steps=2, variant=AS_ON_GPUS)
 
 
 @pytest.mark.slow

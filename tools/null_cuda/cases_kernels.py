@@ -19,7 +19,8 @@ from triton.runtime.jit import JITFunction
 
 from tokenmill.inference.generation.paged_cache import PagedSpan
 from tokenmill.inference.gpu.attention import PassIndices
-from tokenmill.kernels import adamw, attention, cross_entropy, flash, grouped_mm, norm, rope, ssd, swiglu
+from tokenmill.kernels import adamw, attention, cross_entropy, flash, fp8, grouped_mm, norm, rope, ssd, swiglu
+from tokenmill.kernels.attention_merge import merge_attention
 from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpacked_triton
 from tokenmill.kernels.paged_flash import paged_attention_triton
 from tokenmill.models.presets import PRESETS
@@ -122,8 +123,14 @@ class Sizes:
                 product_triton(self.draw(num_inputs, 2048), packed)
 
     def others(self) -> None:
-        """The gate, and the output layer's loss, alone and divided among ranks."""
+        """Gates, merged attention, FP8, and the output layer's loss, alone and divided among ranks."""
         both_ways(swiglu.swiglu_triton, self.draw(64, 8192), self.draw(64, 8192))
+        both_ways(swiglu.scaled_swiglu_triton, self.draw(64, 768), self.draw(64, 768), torch.ones(64, 1))
+        out = self.draw(1, 8, 64, 128)
+        merge_attention((out.float(), torch.zeros(1, 8, 64)), (out, torch.zeros(1, 8, 64)))
+        for dtype in (fp8.E4M3, fp8.E5M2) if fp8.has_fp8(torch.device("cuda")) else (fp8.E5M2,):
+            fp8.quantize_triton(out[0, 0], dtype)
+            fp8.quantize_triton(out[0, 0].t(), dtype)
         labels = torch.zeros(8, dtype=torch.int64)
         rows = cross_entropy.VocabularyRows(
             first=64, vocab_size=128_256, reduce=lambda tensor, _operation: tensor
@@ -151,6 +158,7 @@ def update() -> None:
 def _all_kernels(dtype: torch.dtype) -> None:
     """Every kernel, at the largest sizes of the presets, and with heads of 256 as in Gemma."""
     sizes, models = Sizes(dtype), PRESETS.values()
+    sizes.rows(128)
     sizes.rows(max(model.hidden_size for model in models))
     for head_dim in (64, 256) if dtype == torch.float32 else (128, 256):
         sizes.heads((32, 8), head_dim)

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 import yaml
@@ -21,6 +22,7 @@ from null_cuda.replay import replay_rows
 
 from tokenmill import recipes, values
 from tokenmill.api.estimates import estimate_jobs
+from tokenmill.errors import ConfigError
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.layers.mamba import MambaConfig
@@ -232,6 +234,23 @@ case("Mamba-2 within documents", mode="compute")(
     functools.partial(_same, "Mamba-2", {"mask_documents": True})
 )
 case("bfloat16", mode="compute")(functools.partial(_same, "dense", {"dtype": "bfloat16"}, 2e-2))
+
+
+@case(mode="compute")
+def accumulation_in_matmuls() -> Rows:
+    """Matmuls of bfloat16 that write float32: gradients into their buckets, and the router's logits."""
+    with mock.patch("tokenmill.parallel.parts.MIN_OWN_BUCKET_VALUES", 1):
+        yield from _same("experts", {"dtype": "bfloat16"}, 2e-2)
+
+
+@case("FP8", mode="compute")
+def fp8() -> Rows:
+    """Without Triton, whose interpreter rounds to FP8 wrongly; a GPU before Ada must be refused."""
+    options = {"fp8": True, "parallel": {"recompute": "selective"}}
+    try:
+        yield from _same("dense", options, 2e-2, has_triton=False)
+    except ConfigError as error:
+        yield new_row(error.what, int(os.environ["NULL_GPU_ARCH"]), "as its architecture", at_most=86)
 
 
 @case(mode="compute", is_quick=True)

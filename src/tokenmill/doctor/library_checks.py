@@ -6,11 +6,13 @@ import torch
 
 from tokenmill.doctor.journal import CheckJournal, error_of
 from tokenmill.kernels.checks import LibraryCheck, measure_deviation
+from tokenmill.kernels.fp8 import fp8_checks
 from tokenmill.kernels.grouped_mm import grouped_mm_checks
 
 __all__ = ["check_libraries"]
 
 LIBRARIES: tuple[Callable[[torch.device], Sequence[LibraryCheck]], ...] = (
+    fp8_checks,
     grouped_mm_checks,
 )  # fmt: skip
 """Each row returns its checks for a GPU: none if the library is not installed or not made for that GPU."""

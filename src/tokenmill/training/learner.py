@@ -24,6 +24,7 @@ from tokenmill.training.custom.losses import Objective
 from tokenmill.training.custom.trial import measure_losses
 from tokenmill.training.loader import Batch, Loader, Stream, document_lengths
 from tokenmill.training.monitoring.metrics import StepClock
+from tokenmill.training.optimization.fp8 import use_fp8
 from tokenmill.training.optimization.guard import GuardConfig, Verdict
 from tokenmill.training.optimization.mup import factors_to_compose, optimizer_for
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
@@ -370,6 +371,8 @@ def build_learner(
         schedule=config.learning_rates(),
         guard=config.guard,
     )
+    if config.fp8:
+        use_fp8(learner.model)
     learner.skipped = SkippedData.parse(vars(config))
     learner.skipped.check_steps(config.num_steps)
     if config.losses:

@@ -180,6 +180,9 @@ class TrainerConfig:
     products: MatmulPrecision = "exact"
     """Input precision of float32 matmuls, which still accumulate in float32: exact; tf32, on GPUs; bfloat16,
     also on CPUs that support it (AMX, AVX512-BF16)."""
+    fp8: bool = added(False)
+    """Experimental: the linear layers of the blocks multiply in FP8 while they train. Weights, checkpoints and
+    the held-out loss keep their dtype."""
     triton: bool = added(True)
     """Use tokenmill's Triton kernels on a GPU; false: torch's operations, which take more time and memory."""
     num_threads: int = 1
@@ -232,10 +235,21 @@ class TrainerConfig:
                 expected="1, or a class in losses",
                 got=str(self.cross_entropy_weight),
             )
+        self._check_fp8()
         parse_step_range(self.profile_steps)
         SkippedData.parse(vars(self))
         mixture_stages(self.mixture, seq_len=self.seq_len)
         self.learning_rates()
+
+    def _check_fp8(self) -> None:
+        if self.fp8 and (self.parallel.compile or self.dtype == "float64"):
+            raise ConfigError(
+                "FP8 works neither with compiled blocks nor in float64",
+                where="fp8",
+                expected="parallel.compile: false, and bfloat16 or float32",
+                got="parallel.compile: true" if self.parallel.compile else "dtype: float64",
+                fix="--set jobs.JOB.config.fp8=false",
+            )
 
     def pin_defaults(self, written: Mapping[str, Any], inputs: Collection[str]) -> "TrainerConfig":
         """Return the config in which ``size`` and ``checkpoint`` cannot replace defaults that the user wrote.

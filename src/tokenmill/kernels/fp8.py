@@ -1,0 +1,141 @@
+"""The three matmuls of a linear layer in FP8, by torch's scaled matmul (arXiv:2209.05433).
+
+Each operand is scaled so that its largest value becomes the largest of its format: E4M3 for weights and
+activations, E5M2 for gradients. The scales come from the tensors at hand, as in torchao's tensorwise recipe,
+so there is no state to save. Tensor cores want the inner dim of both operands dense and a multiple of 16;
+on a GPU one kernel scales, rounds, transposes and pads.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from tokenmill.kernels.checks import LibraryCheck
+from tokenmill.kernels.jit import Value, constexpr, divide_up, jit, tl, use_triton
+
+__all__ = ["FP8_CHECK", "MULTIPLE", "Fp8Matmuls", "fp8_checks", "has_fp8"]
+
+MULTIPLE = 16
+"""Both dims of a weight must be multiples of this."""
+E4M3 = torch.float8_e4m3fn
+E5M2 = torch.float8_e5m2
+_MIN_CAPABILITY = (8, 9)
+_MIN_LARGEST = 1e-30  # a tensor of zeros must not get an infinite scale
+_BLOCK = 64
+
+
+class Quantized(NamedTuple):
+    """A matrix that is about ``values * scale``."""
+
+    values: Tensor
+    scale: Tensor
+
+
+def quantize_reference(matrix: Tensor, dtype: torch.dtype) -> Quantized:
+    """Return a matrix of any strides in FP8: contiguous, its columns padded with zeros to ``MULTIPLE``."""
+    limit = torch.finfo(dtype).max
+    factor = limit / matrix.abs().amax().float().clamp(min=_MIN_LARGEST)
+    scaled = functional.pad((matrix.float() * factor).clamp_(-limit, limit), (0, -matrix.shape[1] % MULTIPLE))
+    return Quantized(scaled.contiguous().to(dtype), 1 / factor)
+
+
+def quantize_triton(matrix: Tensor, dtype: torch.dtype) -> Quantized:
+    """Return the same by a reduction and one kernel."""
+    num_rows, width = matrix.shape
+    largest = torch.linalg.vector_norm(matrix if matrix.is_contiguous() else matrix.t(), ord=float("inf"))
+    values = matrix.new_empty(num_rows, width + -width % MULTIPLE, dtype=dtype)
+    scale = matrix.new_empty((), dtype=torch.float32)
+    _quantize_kernel[divide_up(num_rows, _BLOCK), divide_up(width, _BLOCK)](
+        matrix, largest, values, scale, num_rows, width, values.shape[1], *matrix.stride(),
+        LIMIT=torch.finfo(dtype).max, MIN_LARGEST=_MIN_LARGEST, BLOCK=_BLOCK,
+    )  # fmt: skip
+    return Quantized(values, scale)
+
+
+@jit
+def _quantize_kernel(
+    matrix: Value, largest: Value, values: Value, scale: Value, num_rows: Value, width: Value,
+    padded_width: Value, by_row: Value, by_column: Value,
+    LIMIT: constexpr, MIN_LARGEST: constexpr, BLOCK: constexpr,
+) -> None:  # fmt: skip
+    rows = tl.program_id(0).to(tl.int64) * BLOCK + tl.arange(0, BLOCK)[:, None]
+    columns = tl.program_id(1).to(tl.int64) * BLOCK + tl.arange(0, BLOCK)[None, :]
+    top = tl.load(largest).to(tl.float32)
+    factor = LIMIT / tl.where(top < MIN_LARGEST, MIN_LARGEST, top)  # a NaN stays, for the guard to see
+    inside = (rows < num_rows) & (columns < width)
+    block = tl.load(matrix + rows * by_row + columns * by_column, mask=inside, other=0.0).to(tl.float32)
+    rounded = tl.minimum(tl.maximum(block * factor, -LIMIT), LIMIT).to(values.dtype.element_ty)
+    tl.store(
+        values + rows * padded_width + columns, rounded, mask=(rows < num_rows) & (columns < padded_width)
+    )
+    tl.store(scale, 1.0 / factor, mask=tl.program_id(0) + tl.program_id(1) == 0)
+
+
+def _quantize(matrix: Tensor, dtype: torch.dtype) -> Quantized:
+    return quantize_triton(matrix, dtype) if use_triton(matrix) else quantize_reference(matrix, dtype)
+
+
+def _multiply(left: Quantized, right: Quantized, dtype: torch.dtype) -> Tensor:
+    """Return left rightᵀ."""
+    return torch._scaled_mm(left.values, right.values.t(), left.scale, right.scale, out_dtype=dtype)
+
+
+class Fp8Matmuls:
+    """The ``Matmuls`` of ``parallel.linear`` in FP8, with results in the dtype of the tensors."""
+
+    def outputs(self, rows: Tensor, weights: Sequence[Tensor]) -> list[Tensor]:
+        """Return X Wᵀ for each weight."""
+        shared = _quantize(rows, E4M3)
+        return [_multiply(shared, _quantize(weight, E4M3), rows.dtype) for weight in weights]
+
+    def input_gradient(self, grads: Sequence[Tensor], weights: Sequence[Tensor]) -> Tensor:
+        """Return Σ dY W."""
+        parts = (
+            _multiply(_quantize(grad, E5M2), _quantize(weight.t(), E4M3), grad.dtype)
+            for grad, weight in zip(grads, weights, strict=True)
+        )
+        return sum(parts, start=next(parts))
+
+    def weight_gradient(
+        self, grad: Tensor, rows: Tensor, target: tuple[Tensor, bool] | None
+    ) -> Tensor | None:
+        """Return dYᵀ X, or add it to a target."""
+        result = _multiply(_quantize(grad.t(), E5M2), _quantize(rows.t(), E4M3), grad.dtype)
+        if target is None:
+            return result
+        total, has_sum = target
+        if has_sum:
+            total.add_(result)
+        else:
+            total.copy_(result)
+        return None
+
+
+def _all_matmuls(rows: Tensor, weight: Tensor, grad: Tensor) -> list[Tensor | None]:
+    matmuls = Fp8Matmuls()
+    gradients = matmuls.input_gradient([grad], [weight]), matmuls.weight_gradient(grad, rows, None)
+    return [*matmuls.outputs(rows, [weight]), *gradients]
+
+
+FP8_CHECK = LibraryCheck(
+    name="FP8 matmul",
+    kernel=_all_matmuls,
+    reference=_all_matmuls,  # a CPU rounds and multiplies with other code
+    shapes=[(200, 128), (96, 128), (200, 96)],
+    has_gradients=False,
+)
+
+
+def has_fp8(device: torch.device) -> bool:
+    """Return whether a device has these formats: NVIDIA's GPUs from Ada on, and a CPU, which emulates them."""
+    if device.type != "cuda":
+        return True
+    return not torch.version.hip and torch.cuda.get_device_capability(device) >= _MIN_CAPABILITY
+
+
+def fp8_checks(device: torch.device) -> list[LibraryCheck]:
+    """Return the checks that apply to a GPU."""
+    return [FP8_CHECK] if has_fp8(device) else []

@@ -1,0 +1,52 @@
+"""The option ``fp8`` of a training: which layers take it, and on which devices."""
+
+import logging
+
+import torch
+
+from tokenmill.errors import ConfigError
+from tokenmill.kernels.checks import passes
+from tokenmill.kernels.fp8 import FP8_CHECK, MULTIPLE, Fp8Matmuls, has_fp8
+from tokenmill.parallel.collectives import gather_objects
+from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
+from tokenmill.training.parallel_model import ParallelModel
+
+__all__ = ["use_fp8"]
+
+_log = logging.getLogger("tokenmill.training")
+
+
+def use_fp8(model: ParallelModel) -> None:
+    """Let the linear layers of all blocks train in FP8, unless a GPU fails its check. A collective.
+
+    Raises:
+        ConfigError: the GPU has no FP8, or no layer has sizes for it.
+    """
+    fix = "--set jobs.JOB.config.fp8=false"
+    if not has_fp8(model.device):
+        raise ConfigError(
+            "this GPU has no FP8 matmuls",
+            where="fp8",
+            expected="an NVIDIA GPU of compute capability 8.9 or more, such as the L40S, H100 or B200",
+            got=torch.cuda.get_device_name(model.device),
+            fix=fix,
+        )
+    modules = (module for chunk in model.chunks for module in chunk.layers.modules())
+    layers = [module for module in modules if isinstance(module, ColumnLinear | RowLinear)]
+    suited = [layer for layer in layers if not any(size % MULTIPLE for size in layer.weight.shape)]
+    found = gather_objects((passes(FP8_CHECK, model.device), len(suited)), model.layout.everyone)
+    if not any(count for _, count in found):
+        raise ConfigError(
+            "no linear layer has sizes for FP8",
+            where="fp8",
+            expected=f"multiples of {MULTIPLE} on each tensor parallel rank",
+            got=", ".join(sorted({str(tuple(layer.weight.shape)) for layer in layers})),
+            fix=fix,
+        )
+    if failed := [rank for rank, (is_right, _) in enumerate(found) if not is_right]:
+        _log.warning("fp8 is off on all ranks, since rank %d has failed its check", failed[0])
+        return
+    matmuls = Fp8Matmuls()
+    for layer in suited:
+        layer.matmuls = matmuls
+    _log.warning("fp8 is experimental; %d of this rank's %d linear layers use it", len(suited), len(layers))
