@@ -70,6 +70,10 @@ def _load(folder: str) -> Any:
     )
     if faults := {key: sorted(map(str, names))[:3] for key, names in info.items() if names}:
         raise ValueError(f"tensors do not fit the class: {faults}")
+    for module in model.modules():
+        # This kernel of bitsandbytes, which only some CPUs get, fails unless a matrix has 32 n rows.
+        if getattr(module, "support_avx512bf16_for_cpu", False) and module.out_features % 32:
+            module.support_avx512bf16_for_cpu = False
     return model
 
 
