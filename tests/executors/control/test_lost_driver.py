@@ -1,6 +1,7 @@
 """A driver that dies with its login host gets an alert and a substitute; a silent scheduler gets an alert."""
 
 import json
+import os
 import threading
 import time
 from types import SimpleNamespace
@@ -85,6 +86,11 @@ def watch_for(seconds, run, num_watches=1):
     return watches[0]
 
 
+def age_claims(run, seconds):
+    for claim in run.glob("replacements/*.json"):
+        os.utime(claim, (time.time() - seconds,) * 2)
+
+
 def test_a_lost_driver_is_replaced_by_one_controller(run, tmp_path):
     site = tmp_path / "lab.yaml"
     site.write_text(f"variables: {{PYTHONPATH: {SUPPORT}}}\nflags: {{hold: true}}\n")
@@ -92,6 +98,7 @@ def test_a_lost_driver_is_replaced_by_one_controller(run, tmp_path):
     leave_heartbeat(run)
     event = watch_until_event(run)
     assert (event.kind, event.details["has_substitute"]) == ("driver_lost", True)
+    age_claims(run, 600)
     watch_for(3 * LOST_SECONDS, run).finish()
     [name] = controller_names(str(run))
     assert name.startswith(driver_lock._CONTROLLER_NAMES[0])
@@ -116,6 +123,41 @@ def test_a_substitute_that_dies_at_its_start_is_replaced_ever_more_slowly(run, s
     watch_for(16 * LOST_SECONDS, run)
     assert len(submitted) == 4  # after 1, 3, 7 and 15 times the first wait
     assert len(read_events(str(run))) == 1
+
+
+@pytest.mark.parametrize("is_controller", [False, True])
+def test_several_gangs_submit_no_more_controllers_than_one(run, submitted, is_controller):
+    leave_heartbeat(run, is_controller=is_controller)
+    watch_for(3 * LOST_SECONDS, run, num_watches=3)
+    assert len(submitted) == 2
+
+
+def test_a_gang_yields_to_one_that_submits_while_it_reads_the_queue(run, submitted, monkeypatch):
+    queue_of = driver_watch.queue_of
+
+    def read_slowly(url):
+        monkeypatch.setattr(driver_watch, "queue_of", queue_of)
+        watch_for(0, run).finish()
+        return queue_of(url)
+
+    leave_heartbeat(run, is_controller=True)
+    monkeypatch.setattr(driver_watch, "queue_of", read_slowly)
+    watch_for(0, run).finish()
+    assert len(submitted) == 1
+
+
+def test_replacements_have_a_daily_limit_across_supervisors(run, submitted):
+    limit = driver_watch.MAX_REPLACEMENTS
+    leave_heartbeat(run, is_controller=True)
+    for _ in range(limit + 3):
+        watch_for(0, run).finish()
+        age_claims(run, 600)
+    assert len(submitted) == limit
+    [alert] = [each for each in read_events(str(run)).values() if not each.details["has_substitute"]]
+    assert f"tokenmill resume {run} --controller job" in alert.text
+    age_claims(run, 25 * 3600)
+    watch_for(0, run).finish()
+    assert len(submitted) == limit + 1
 
 
 def test_a_supervisor_that_ends_does_not_wait(run, submitted):

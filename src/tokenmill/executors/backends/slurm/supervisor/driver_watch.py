@@ -3,10 +3,13 @@
 A driver dies with a login host or with the user's terminal. A controller can die before it has a standby, as
 when it starts on a full disk. In both cases the supervisor submits a controller job. One that stands in for a
 driver in a terminal gives way to the next driver that a user starts.
+
+Of several gangs, only the one that publishes the next claim, such as ``replacements/000002.json``, submits.
 """
 
 import contextlib
 import logging
+import os
 import shlex
 import subprocess
 import sys
@@ -14,6 +17,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.executors.backends.slurm.queue_view import QueuedJob, controllers_of
 from tokenmill.executors.control.driver_lock import abandoned_lock, mark_substitute, newest_claim
@@ -24,6 +28,11 @@ __all__ = ["DriverWatch"]
 
 LOST_SECONDS = 30.0
 """Time for which a driver must stay away; after a storage outage a living one renews its heartbeat sooner."""
+MAX_REPLACEMENTS = 10
+"""Controllers that all gangs of a run submit in a day; a fault that outlasts them needs a person."""
+_DAY_SECONDS = 24 * 3600.0
+_CLAIM_SECONDS = 60.0
+"""Time that another gang gets to bring its controller into the queue."""
 _QUEUE_SECONDS = 300.0
 """Time between two queries for the controller of a run that has no driver, such as a detached one."""
 _MEMORY_SECONDS = 3600.0
@@ -50,7 +59,7 @@ class DriverWatch:
         self._submitted_at: list[float] = []
         self._submitter: tuple[subprocess.Popen[bytes], Mapping[str, Any]] | None = None
         self._unrecorded: Event | None = None
-        self._yielded_epoch = 0
+        self._own_claim = 0
 
     def reset(self) -> None:
         """Begin the observation anew, since an outage of the storage has stopped every heartbeat."""
@@ -97,22 +106,51 @@ class DriverWatch:
         self._postpone()
         if not self._needs_driver():
             return
+        # Claims are read before the queue, so that a submission in between makes this gang's claim fail.
+        names = storage.list_names(storage.join(self._run_url, "replacements"))
+        newest = max((int(name.removesuffix(".json")) for name in names), default=0)
+        if newest != self._own_claim and self._is_claim_recent(newest, _CLAIM_SECONDS):
+            return
         queue = queue_of(self._run_url)
         if queue.listed is None or _is_own_job_ending(queue.listed):
             return
         if queue.has_controller():
             self._due = self._clock() + (LOST_SECONDS if self._submitted_at else _QUEUE_SECONDS)
             return
-        is_in_terminal = not (driver.get("is_controller") or driver.get("is_brief"))
-        if is_in_terminal and driver["epoch"] != self._yielded_epoch:
-            self._yielded_epoch = driver["epoch"]
-            if not mark_substitute(self._run_url):  # another gang has the first try
-                return
+        if not self._claim(newest + 1, driver):
+            return
+        if not (driver.get("is_controller") or driver.get("is_brief")):
+            mark_substitute(self._run_url)
         self._submitted_at.append(self._clock())
         self._postpone()
         command = [sys.executable, "-m", "tokenmill.cli", "drive", self._run_url]
         command += ["--controller", "job", "--detach"]
         self._submitter = subprocess.Popen(command, stdin=subprocess.DEVNULL), driver
+
+    def _claim(self, number: int, driver: Mapping[str, Any]) -> bool:
+        """Return whether this gang may submit the replacement with this number; alert at the limit."""
+        if self._is_claim_recent(number - MAX_REPLACEMENTS, _DAY_SECONDS):
+            text = (
+                f"The run has no driver after {MAX_REPLACEMENTS} tries to replace it, the limit for a day. "
+                f"Find the cause in the logs in {storage.join(self._run_url, 'controllers')}, then type "
+                f"`tokenmill resume {shlex.quote(self._run_url)} --controller job`."
+            )
+            details = {"host": driver["host"], "has_substitute": False}
+            key = f"driver {driver['epoch']} limit"
+            record_event(self._run_url, Event(kind="driver_lost", text=text, key=key, details=details))
+            return False
+        claim = {"epoch": driver["epoch"], "token": os.urandom(4).hex()}
+        if not storage.publish_once(self._claim_url(number), storage.dump_json(claim)):
+            return False
+        self._own_claim = number
+        return True
+
+    def _claim_url(self, number: int) -> str:
+        return storage.join(self._run_url, "replacements", f"{number:06d}.json")
+
+    def _is_claim_recent(self, number: int, seconds: float) -> bool:
+        age = storage.age_seconds(self._claim_url(number), self._run_url) if number > 0 else None
+        return age is not None and age < seconds
 
     def _needs_driver(self) -> bool:
         """Return whether a job can still run, or a driver has died before it could report a failure.
