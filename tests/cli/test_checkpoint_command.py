@@ -34,3 +34,9 @@ def test_a_timeout_names_the_attempt_that_is_starting(tmp_path: Path) -> None:
     assert "has started since" not in wait_for_checkpoint(tmp_path)
     record(folder, "aa-s0r0n1", "running", 200)
     assert "attempt aa-s0r0n1 has started since" in wait_for_checkpoint(tmp_path)
+
+
+def test_nobody_waits_for_a_cancelled_training(tmp_path: Path) -> None:
+    status(make_training(tmp_path), "aa-s0r0", (30, 130), range(10))
+    assert CliRunner().invoke(app, ["cancel", str(tmp_path)]).exit_code == 0
+    assert "was cancelled or has failed" in wait_for_checkpoint(tmp_path)

@@ -151,3 +151,12 @@ def test_an_id_outside_the_vocabulary_is_found_when_it_is_read(folder):
     [shard] = open_shards(input_of(folder, "late.npy"))
     with pytest.raises(ConfigError, match=r"(?s)outside the vocabulary.*token 5000"):
         shard.read(4990, 5002)
+
+
+@pytest.mark.parametrize("border", [-5, 10**6])
+def test_a_damaged_inner_border_of_a_megatron_index_is_named(folder, border):
+    index = min(folder.glob("*.idx"))
+    data = index.read_bytes()
+    index.write_bytes(data[:-16] + np.int64(border).tobytes() + data[-8:])
+    with pytest.raises(FormatError, match="borders of a Megatron index are damaged"):
+        [shard.document(len(shard) - 1) for shard in open_shards(input_of(folder, f"{index.stem}.bin"))]

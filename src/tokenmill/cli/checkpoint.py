@@ -64,6 +64,8 @@ def checkpoint(
     requests = {name: request_save(folder.url) for name, folder in trainings.items()}
     deadline = time.monotonic() + timeout
     for name, folder in trainings.items() if wait else ():
+        if not (output.quiet or output.json):
+            typer.echo(f"{name}: waiting up to {timeout:g} s; {_last_report(folder)}", err=True)
         if not _wait(folder, requests[name], deadline):
             raise JobError(
                 "the requested checkpoint is not saved yet; the request stays",
@@ -122,6 +124,15 @@ def _wait(folder: JobFolder, request: str, deadline: float) -> bool:
     while request in pending_saves(folder.url):
         if _is_complete(folder):  # its last step came first
             remove_requests(folder.url, [request])
+        elif folder.is_cancelled() or folder.quarantined():
+            remove_requests(folder.url, [request])
+            run_url = folder.url.rpartition("/jobs/")[0]
+            raise JobError(
+                "the training was cancelled or has failed, so it takes no request for a checkpoint",
+                where=folder.url,
+                got=_last_report(folder),
+                fix=f"for its last checkpoint: tokenmill status {shlex.quote(run_url)}",
+            )
         elif time.monotonic() >= deadline:
             return False
         else:

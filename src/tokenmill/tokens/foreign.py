@@ -248,6 +248,7 @@ def _read_megatron_layout(url: str, file: RangedFile) -> IdLayout:
     def read_ends(first: int, last: int) -> NDArray[Any]:
         # A document ends with the sequence before its border; empty documents at the start have none.
         sequences = read_array(index, borders_start, "<i8", range(first + 1, last + 1)) - 1
+        _check_borders(sequences, num_sequences, index_url)
         ends = np.zeros(len(sequences), np.uint64)
         if len(present := sequences[sequences >= 0]):
             span = range(int(present[0]), int(present[-1]) + 1)
@@ -267,6 +268,16 @@ def _read_megatron_layout(url: str, file: RangedFile) -> IdLayout:
     return IdLayout(
         file=file, dtype=dtype, num_tokens=num_tokens, num_documents=num_borders - 1, read_ends=read_ends
     )
+
+
+def _check_borders(last_sequences: NDArray[Any], num_sequences: int, index_url: str) -> None:
+    if (np.diff(last_sequences, prepend=-1, append=num_sequences - 1) < 0).any():
+        raise FormatError(
+            "the document borders of a Megatron index are damaged",
+            where=index_url,
+            expected=f"ascending numbers of sequences, up to {num_sequences}",
+            fix="copy the file again, or write it with Megatron's tools/preprocess_data.py",
+        )
 
 
 def _read_datatrove_layout(url: str, file: RangedFile) -> IdLayout:

@@ -209,8 +209,9 @@ def _warn(old: Tokenizer, grown: Tokenizer, new: NewTokens, known: Mapping[str, 
         "this tokenizer changes the spaces around these tokens": [
             text for text in ordinary if _round_trip(grown, text) != _round_trip(old, text)
         ],
-        "special tokens learn only where a chat template writes them, and the model's own does not; if they "
-        "occur in your documents or messages, list them in new_tokens.tokens instead": [
+        "special tokens learn only where a chat template writes them, and the model's own does not. All is "
+        "well if you have set a chat_template that does; if they occur in your documents or messages, "
+        "list them in new_tokens.tokens instead": [
             text for text in special if text not in old.special.chat_template
         ],
     }

@@ -615,7 +615,9 @@ def test_damaged_folders(tmp_path: Path) -> None:
     weights = tmp_path / "model.safetensors"
     data = weights.read_bytes()
     weights.write_bytes(data[:1000])
-    with pytest.raises(FormatError, match=r"file of weights is damaged(.|\n)*model\.safetensors"):
+    with pytest.raises(
+        FormatError, match=r"file of weights is damaged(.|\n)*model\.safetensors(.|\n)*hf download"
+    ):
         HfModel(str(tmp_path))
     weights.unlink()
     with pytest.raises(InputError, match=r"without the weights of a model(.|\n)*model\.safetensors"):

@@ -23,6 +23,7 @@ from tokenmill.object_store.model_files import LAYOUTS, read_weight_map
 
 __all__ = ["LocalCopies"]
 
+_FETCH_AGAIN = "copy it again, or if its download was interrupted: hf download OWNER/NAME --force-download"
 INDEX_NAME, ONE_FILE = LAYOUTS[0]
 
 
@@ -92,7 +93,9 @@ class WeightFiles:
             return safetensors.safe_open(str(self._copies.path_of(url)), framework="pt")
         except safetensors.SafetensorError as error:
             refuse_pointer_file(self._copies.path_of(url), url)
-            raise FormatError("a file of weights is damaged", where=url, got=str(error)) from error
+            raise FormatError(
+                "a file of weights is damaged", where=url, got=str(error), fix=_FETCH_AGAIN
+            ) from error
 
     def _open_pytorch(self, url: str) -> Mapping[str, Tensor]:
         """Tensors of a pickled file, in which nothing but tensors is accepted; the last file stays open."""
@@ -118,7 +121,9 @@ def _load_pickle(path: Path, url: str) -> Mapping[str, Tensor]:
             fix="take a model that is kept as *.safetensors",
         ) from error
     except (RuntimeError, EOFError) as error:
-        raise FormatError("a file of weights is damaged", where=url, got=str(error)[:300]) from error
+        raise FormatError(
+            "a file of weights is damaged", where=url, got=str(error)[:300], fix=_FETCH_AGAIN
+        ) from error
     if not isinstance(tensors, Mapping) or not all(isinstance(value, Tensor) for value in tensors.values()):
         raise FormatError(
             "a file of weights holds no tensors by names", where=url, got=type(tensors).__name__

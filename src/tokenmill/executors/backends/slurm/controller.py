@@ -199,14 +199,17 @@ def _retrying(attempt: Callable[[], bool], pause_seconds: float) -> Iterator[Non
     """Call ``attempt`` now and, until it returns True, again in the background while the block runs."""
     is_over = threading.Event()
 
+    def succeeds() -> bool:
+        with contextlib.suppress(OSError, TokenmillError):  # the driver reports an outage of the storage
+            return attempt()
+        return False
+
     def retry() -> None:
-        while not is_over.wait(pause_seconds):
-            with contextlib.suppress(OSError, TokenmillError):  # the driver reports an outage of the storage
-                if attempt():
-                    return
+        while not is_over.wait(pause_seconds) and not succeeds():
+            pass
 
     thread = threading.Thread(target=retry, name="standby", daemon=True)
-    if not attempt():
+    if not succeeds():
         thread.start()
     try:
         yield
