@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from tokenmill.kernels.fp8 import Fp8Matmuls
+from tokenmill.kernels.matmuls.fp8 import Fp8Matmuls
 from tokenmill.parallel.linear import linear
 
 E4M3 = {"mantissa_bits": 3, "min_exponent": -6, "limit": 448}

@@ -44,8 +44,8 @@ from tokenmill.kernels.attention import (
 from tokenmill.kernels.attention_merge import merge_attention
 from tokenmill.kernels.cross_entropy import IGNORED, VocabularyRows, chunk_reference, chunk_triton
 from tokenmill.kernels.flash import flash_backward, flash_forward
-from tokenmill.kernels.fp8 import E4M3, E5M2, Quantized, quantize_reference, quantize_triton
 from tokenmill.kernels.grouped_mm import grouped_mm_reference, grouped_mm_triton
+from tokenmill.kernels.matmuls.fp8 import E4M3, E5M2, Quantized, quantize_reference, quantize_triton
 from tokenmill.kernels.norm import (
     add_rms_norm_reference,
     add_rms_norm_triton,

@@ -33,7 +33,7 @@ def world():
 
 def test_matmuls_add_to_the_buckets_only_within_a_step(world):
     with gpu_paths():
-        learner = make_learner(world, MODELS["llama tied"], ParallelConfig())
+        learner = make_learner(world, preset("test", 320), ParallelConfig())
     [chunk] = learner.model.chunks
     weights = [chunk.layers["0"].mlp.up.weight, chunk.layers["0"].mlp.down.weight, chunk.head_weight]
     seen = []

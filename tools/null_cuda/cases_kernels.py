@@ -19,8 +19,9 @@ from triton.runtime.jit import JITFunction
 
 from tokenmill.inference.generation.paged_cache import PagedSpan
 from tokenmill.inference.gpu.attention import PassIndices
-from tokenmill.kernels import adamw, attention, cross_entropy, flash, fp8, grouped_mm, norm, rope, ssd, swiglu
+from tokenmill.kernels import adamw, attention, cross_entropy, flash, grouped_mm, norm, rope, ssd, swiglu
 from tokenmill.kernels.attention_merge import merge_attention
+from tokenmill.kernels.matmuls import fp8
 from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpacked_triton
 from tokenmill.kernels.paged_flash import paged_attention_triton
 from tokenmill.models.presets import PRESETS

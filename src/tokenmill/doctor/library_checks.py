@@ -6,8 +6,8 @@ import torch
 
 from tokenmill.doctor.journal import CheckJournal, error_of
 from tokenmill.kernels.checks import LibraryCheck, measure_deviation
-from tokenmill.kernels.fp8 import fp8_checks
 from tokenmill.kernels.grouped_mm import grouped_mm_checks
+from tokenmill.kernels.matmuls.fp8 import fp8_checks
 
 __all__ = ["check_libraries"]
 

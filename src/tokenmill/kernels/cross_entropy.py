@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_triton
-from tokenmill.kernels.wide_matmul import add_matmul
+from tokenmill.kernels.matmuls.wide import add_matmul
 
 __all__ = ["IGNORED", "VocabularyRows", "cross_entropy", "cross_entropy_fused", "cross_entropy_reference"]
 
@@ -35,7 +35,7 @@ _MIN_PROBABILITY = 1e-30  # a smaller one may have lost its digits
 _BLOCK = 2048  # logits that a kernel loads at once
 
 ClaimGradient = Callable[[], tuple[Tensor, bool] | None]
-"""Returns the tensor that takes the weight's gradient and whether it holds a sum; None leaves it to autograd."""
+"""Returns the place of the weight's gradient and whether it holds a sum; None leaves it to autograd."""
 
 
 @dataclass(frozen=True, kw_only=True)

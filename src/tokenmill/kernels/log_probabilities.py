@@ -17,7 +17,7 @@ from torch.nn import functional
 
 from tokenmill.kernels.cross_entropy import VocabularyRows
 from tokenmill.kernels.jit import apply
-from tokenmill.kernels.wide_matmul import add_matmul
+from tokenmill.kernels.matmuls.wide import add_matmul
 
 __all__ = ["CHUNK_VALUES", "log_probabilities"]
 

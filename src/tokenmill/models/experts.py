@@ -24,8 +24,8 @@ from torch.nn import functional
 
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.grouped_mm import grouped_mm
+from tokenmill.kernels.matmuls.wide import wide_linear
 from tokenmill.kernels.swiglu import scaled_swiglu, swiglu
-from tokenmill.kernels.wide_matmul import wide_linear
 from tokenmill.models.attention import PartRunner, run_part, times
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.parameters import Initialiser, constant, replicated_in_region

@@ -389,7 +389,7 @@ def all_to_all(
 def start_all_to_all(
     tensor: Tensor, group: Group, *, sent: Sequence[int] | None, received: Sequence[int] | None
 ) -> tuple[Tensor, PendingCollective]:
-    """Start an ``all_to_all`` of a contiguous tensor; neither it nor the result may be used before ``wait``."""
+    """Start an ``all_to_all`` of a contiguous tensor; use neither it nor the result before ``wait``."""
     rows = sum(received) if received is not None else tensor.shape[0]
     output = tensor.new_empty((rows, *tensor.shape[1:]))
     if group.size == 1:

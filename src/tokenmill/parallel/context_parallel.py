@@ -154,7 +154,7 @@ class _Ring:
     tiles: RingTiles
 
     def exchange(self, sent: Sequence[Tensor]) -> "_Exchange":
-        """Start to send results of ``_by_token`` to the next rank, and to receive those of the previous one."""
+        """Start to send results of ``_by_token`` to the next rank, and to receive the previous one's."""
         size, rank = self.group.size, self.group.rank
         received = [torch.empty_like(tensor) for tensor in sent]
         to, source = (rank + 1) % size, (rank - 1) % size

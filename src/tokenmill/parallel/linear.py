@@ -98,7 +98,7 @@ class OwnMatmuls:
 
 
 def weight_gradients(ctx: Any, grads: Sequence[Tensor], rows: Tensor) -> list[Tensor | None]:
-    """Return what autograd gets for the last inputs of a function, whose ``matmuls`` and ``sinks`` are set."""
+    """Return what autograd gets for the last inputs of a function with ``matmuls`` and ``sinks``."""
     needed = ctx.needs_input_grad[-len(grads) :]
     return [
         ctx.matmuls.weight_gradient(grad, rows, sink.claim() if sink else None) if is_needed else None

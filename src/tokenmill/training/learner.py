@@ -179,11 +179,7 @@ class Learner:
         clock.mark("data")
         num_valid = self._count_valid(batches)
         clock.mark("wait")
-        if self.objective is not None:
-            self.objective.start_step(step)
-        losses = self.model.backward(batches, num_valid, z_loss=self._config.z_loss, objective=self.objective)
-        masks = (batch.documents for batch in batches if batch.documents is not None)
-        lengths = tuple(length for mask in masks for length in document_lengths(mask))
+        losses = self._run_passes(step, batches, num_valid)
         clock.mark("passes")
         finish_step(self.model.buckets)
         agreed = self._reduce_loss(losses, num_valid, stop=stop, save=save, own_seconds=own_seconds)
@@ -212,9 +208,14 @@ class Learner:
             verdict=verdict,
             expert_loads=tuple(loads),
             seconds=clock.seconds,
-            document_lengths=lengths,
+            document_lengths=_all_document_lengths(batches),
             terms=self._reduce_terms(num_valid),
         )
+
+    def _run_passes(self, step: int, batches: list[Batch], num_valid: int) -> Tensor:
+        if self.objective is not None:
+            self.objective.start_step(step)
+        return self.model.backward(batches, num_valid, z_loss=self._config.z_loss, objective=self.objective)
 
     def _leave_out(self, step: int, *, stop: bool, save: bool, own_seconds: float) -> StepResult:
         """Pass over a step; the ranks must still agree on a stop or a save."""
@@ -338,6 +339,11 @@ class Learner:
         loss = all_reduce(total, self.model.layout.everyone).item()
         valid = all_reduce(num_valid, self.model.layout.data).item()
         return float(loss / valid) if valid else None
+
+
+def _all_document_lengths(batches: list[Batch]) -> tuple[int, ...]:
+    masks = (batch.documents for batch in batches if batch.documents is not None)
+    return tuple(length for mask in masks for length in document_lengths(mask))
 
 
 def _pad(batch: Batch, size: int, *, num_counted: int) -> Batch:

@@ -181,8 +181,8 @@ class TrainerConfig:
     """Input precision of float32 matmuls, which still accumulate in float32: exact; tf32, on GPUs; bfloat16,
     also on CPUs that support it (AMX, AVX512-BF16)."""
     fp8: bool = added(False)
-    """Experimental: the linear layers of the blocks multiply in FP8 while they train. Weights, checkpoints and
-    the held-out loss keep their dtype."""
+    """Experimental: the linear layers of the blocks multiply in FP8 while they train. Weights, checkpoints
+    and the held-out loss keep their dtype."""
     triton: bool = added(True)
     """Use tokenmill's Triton kernels on a GPU; false: torch's operations, which take more time and memory."""
     num_threads: int = 1

@@ -15,7 +15,6 @@ from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.object_store.names import FileRange
 from tokenmill.parallel.collectives import World, gather_objects
-from tokenmill.parallel.devices import DTYPES
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.telemetry import NoTracker, Tracker
 from tokenmill.tokens.shards import TokenShard, TokenSource, open_shards
@@ -46,7 +45,6 @@ from tokenmill.training.monitoring.heldout import HeldoutComparison, heldout_not
 from tokenmill.training.monitoring.metrics import (
     TimeLeft,
     add_to_report,
-    peak_flops,
 )
 from tokenmill.training.monitoring.profiler import StepProfiler
 from tokenmill.training.monitoring.records import measure_heldout, step_fields
@@ -143,10 +141,7 @@ class _TrainingLoop:
         self._tracker = tracker
         self._hook = HookRunner(hook, task, tracker, config.num_steps)
         self._callbacks = Callbacks(config.callbacks, world.everyone)
-        # matmuls in reduced precision run on tensor cores, to which the peak of float32 does not apply
-        is_reduced = config.dtype == "float32" and config.products != "exact"
-        peak = None if is_reduced else peak_flops(world.device, DTYPES[config.dtype], task.hardware)
-        self._log = StepLog(config, task, world, data, peak)
+        self._log = StepLog(config, task, world, data)
         self._learner = build_learner(config, data.model, world, data.loader, initialise=False)
         policy = SavePolicy(
             keep=config.keep_checkpoints,

@@ -6,11 +6,13 @@ from typing import Any
 
 from tokenmill.executors.job import Task
 from tokenmill.parallel.collectives import World
+from tokenmill.parallel.devices import DTYPES
 from tokenmill.training.monitoring.heldout import announce_heldout
 from tokenmill.training.monitoring.metrics import (
     format_log_line,
     mean_flops_per_token,
     model_flops_utilization,
+    peak_flops,
     peak_memory_bytes,
 )
 from tokenmill.training.trainer_config import TrainerConfig
@@ -20,16 +22,16 @@ __all__: list[str] = []
 
 
 class StepLog:
-    """Measures the speed between logged steps, and writes their lines; ``peak`` is a rank's FLOP/s."""
+    """Measures the speed between logged steps, and writes their lines."""
 
-    def __init__(
-        self, config: TrainerConfig, task: Task, world: World, data: TrainingData, peak: float | None
-    ) -> None:
+    def __init__(self, config: TrainerConfig, task: Task, world: World, data: TrainingData) -> None:
         self._config = config
         self._task = task
         self._world = world
         self._data = data
-        self._peak = peak
+        # matmuls in reduced precision run on tensor cores, to which the peak of float32 does not apply
+        is_reduced = config.dtype == "float32" and config.products != "exact"
+        self._peak = None if is_reduced else peak_flops(world.device, DTYPES[config.dtype], task.hardware)
         self._tokens_since = 0
         self._seconds_since = 0.0
         self._lengths_since: Counter[int] = Counter()
@@ -79,7 +81,7 @@ class StepLog:
             announce_heldout(self._config, self._task, self._data)
         if self._task.rank == 0 and self._config.parallel.compile and mesh.tp > 1:
             self._task.log.warning(
-                "compile ends a graph at every tensor parallel collective and turns the fused kernels off, so it "
-                "is probably slower: --set jobs.%s.config.parallel.compile=false",
+                "compile ends a graph at every tensor parallel collective and turns the fused kernels off, "
+                "so it is probably slower: --set jobs.%s.config.parallel.compile=false",
                 self._task.job.name,
             )

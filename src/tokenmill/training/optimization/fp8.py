@@ -6,7 +6,7 @@ import torch
 
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.checks import passes
-from tokenmill.kernels.fp8 import FP8_CHECK, MULTIPLE, Fp8Matmuls, has_fp8
+from tokenmill.kernels.matmuls.fp8 import FP8_CHECK, MULTIPLE, Fp8Matmuls, has_fp8
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
 from tokenmill.training.parallel_model import ParallelModel

@@ -23,7 +23,7 @@ MULTIPLE = 16
 E4M3 = torch.float8_e4m3fn
 E5M2 = torch.float8_e5m2
 _MIN_CAPABILITY = (8, 9)
-_MIN_LARGEST = 1e-30  # a tensor of zeros must not get an infinite scale
+_MIN_MAGNITUDE = 1e-30  # a tensor of zeros must not get an infinite scale
 _BLOCK = 64
 
 
@@ -37,7 +37,7 @@ class Quantized(NamedTuple):
 def quantize_reference(matrix: Tensor, dtype: torch.dtype) -> Quantized:
     """Return a matrix of any strides in FP8: contiguous, its columns padded with zeros to ``MULTIPLE``."""
     limit = torch.finfo(dtype).max
-    factor = limit / matrix.abs().amax().float().clamp(min=_MIN_LARGEST)
+    factor = limit / matrix.abs().amax().float().clamp(min=_MIN_MAGNITUDE)
     scaled = functional.pad((matrix.float() * factor).clamp_(-limit, limit), (0, -matrix.shape[1] % MULTIPLE))
     return Quantized(scaled.contiguous().to(dtype), 1 / factor)
 
@@ -50,7 +50,7 @@ def quantize_triton(matrix: Tensor, dtype: torch.dtype) -> Quantized:
     scale = matrix.new_empty((), dtype=torch.float32)
     _quantize_kernel[divide_up(num_rows, _BLOCK), divide_up(width, _BLOCK)](
         matrix, largest, values, scale, num_rows, width, values.shape[1], *matrix.stride(),
-        LIMIT=torch.finfo(dtype).max, MIN_LARGEST=_MIN_LARGEST, BLOCK=_BLOCK,
+        LIMIT=torch.finfo(dtype).max, MIN_MAGNITUDE=_MIN_MAGNITUDE, BLOCK=_BLOCK,
     )  # fmt: skip
     return Quantized(values, scale)
 
@@ -59,12 +59,12 @@ def quantize_triton(matrix: Tensor, dtype: torch.dtype) -> Quantized:
 def _quantize_kernel(
     matrix: Value, largest: Value, values: Value, scale: Value, num_rows: Value, width: Value,
     padded_width: Value, by_row: Value, by_column: Value,
-    LIMIT: constexpr, MIN_LARGEST: constexpr, BLOCK: constexpr,
+    LIMIT: constexpr, MIN_MAGNITUDE: constexpr, BLOCK: constexpr,
 ) -> None:  # fmt: skip
     rows = tl.program_id(0).to(tl.int64) * BLOCK + tl.arange(0, BLOCK)[:, None]
     columns = tl.program_id(1).to(tl.int64) * BLOCK + tl.arange(0, BLOCK)[None, :]
     top = tl.load(largest).to(tl.float32)
-    factor = LIMIT / tl.where(top < MIN_LARGEST, MIN_LARGEST, top)  # a NaN stays, for the guard to see
+    factor = LIMIT / tl.where(top < MIN_MAGNITUDE, MIN_MAGNITUDE, top)  # a NaN stays, for the guard to see
     inside = (rows < num_rows) & (columns < width)
     block = tl.load(matrix + rows * by_row + columns * by_column, mask=inside, other=0.0).to(tl.float32)
     rounded = tl.minimum(tl.maximum(block * factor, -LIMIT), LIMIT).to(values.dtype.element_ty)
@@ -130,7 +130,7 @@ FP8_CHECK = LibraryCheck(
 
 
 def has_fp8(device: torch.device) -> bool:
-    """Return whether a device has these formats: NVIDIA's GPUs from Ada on, and a CPU, which emulates them."""
+    """Return whether a device has these formats: NVIDIA's GPUs from Ada on, and by emulation a CPU."""
     if device.type != "cuda":
         return True
     return not torch.version.hip and torch.cuda.get_device_capability(device) >= _MIN_CAPABILITY
