@@ -22,11 +22,13 @@ from triton.backends.compiler import GPUTarget
 from triton.runtime.autotuner import Autotuner
 from triton.runtime.jit import JITFunction
 
-__all__ = ["STUB", "Counts", "check_launch", "counting", "trace", "triton_launches", "watch_attention"]
+__all__ = ["MAX_SHARED_BYTES", "STUB", "Counts", "allowed_configs", "check_launch", "counting", "trace", "triton_launches", "watch_attention"]
 
 STUB = ctypes.CDLL("libcuda.so.1")
 triton_launches: collections.Counter[str] = collections.Counter()
 """Kernel -> its launches in this process."""
+MAX_SHARED_BYTES = {"80": 166_912, "86": 101_376, "89": 101_376, "90": 232_448, "100": 232_448}
+"""Of a thread block: CUDA C++ Programming Guide, technical specifications per compute capability."""
 _MAX_GRID = 65_535
 
 
@@ -125,11 +127,20 @@ def check_launch(function: Any, grid: Any, arguments: Sequence[Any], options: Ma
 
 
 def target_driver() -> Any:
-    """A driver for Triton that knows the architecture and nothing else."""
+    """A driver for Triton that knows the architecture and its limits."""
     target = GPUTarget("cuda", int(os.environ["NULL_GPU_ARCH"]), 32)
+    properties = {"max_shared_mem": MAX_SHARED_BYTES[str(target.arch)], "multiprocessor_count": 132}
     return types.SimpleNamespace(
+        utils=types.SimpleNamespace(get_device_properties=lambda _: properties),
         get_current_target=lambda: target, get_current_device=lambda: 0, get_current_stream=lambda _=0: 0
     )
+
+
+def allowed_configs(tuner: Any, arguments: Sequence[Any], options: Mapping[str, Any]) -> list[Any]:
+    """Return the configs that an autotuner would try for a launch."""
+    named = dict(zip(tuner.arg_names, arguments, strict=False))
+    prune = tuner.early_config_prune
+    return list(prune(tuner.configs, named, **options) if prune else tuner.configs)
 
 
 def count_triton() -> None:
@@ -146,11 +157,12 @@ def count_triton() -> None:
 
     def tune(self: Any, *arguments: Any, **options: Any) -> None:
         named = dict(zip(self.arg_names, arguments, strict=False))
-        key = (self.fn.__name__, *((named | options).get(name) for name in self.keys))
-        if key not in tuned and len(self.early_config_prune(self.configs, named, **options)) > 1:
+        key = (self.base_fn.__name__, *((named | options).get(name) for name in self.keys))
+        configs = allowed_configs(self, arguments, options)
+        if key not in tuned and len(configs) > 1:
             tuned.add(key)
             torch.cuda.synchronize()  # as triton.testing.do_bench does for every config
-        self.fn.run(*arguments, **options, **self.configs[0].all_kwargs())
+        self.fn.run(*arguments, **options, **configs[0].all_kwargs())
 
     JITFunction.run, Autotuner.run = run, tune
     triton.runtime.driver.set_active(target_driver())

@@ -151,6 +151,8 @@ def _report(diagnosis: Diagnosis, options: DoctorOptions, facts: Mapping[str, st
         advice[f"To leave out {what}, set in {where}"] = diagnosis.setting
     if diagnosis.num_faults:
         advice["To read the logs of the ranks"] = f"tokenmill logs {shlex.quote(options.run_dir)} doctor/0"
+    if diagnosis.evidence.is_gpu:
+        advice["To report these results to tokenmill's developers, send"] = values
     if diagnosis.hardware:
         storage.write_atomic(hardware, hardware_text(diagnosis.hardware, diagnosis.evidence).encode())
         advice["To plan a training with the measured speeds"] = (

@@ -26,6 +26,8 @@ from tokenmill.kernels.attention import (
     packed_sequences,
 )
 from tokenmill.kernels.checks import LibraryCheck, measure_deviation
+from tokenmill.kernels.convolution import causal_convolution, causal_convolution_reference
+from tokenmill.kernels.jit import use_triton
 from tokenmill.kernels.log_probabilities import log_probabilities
 from tokenmill.kernels.paged_flash import PageTable, count_parts, paged_attention
 
@@ -192,6 +194,16 @@ def _scanned(function: Callable[..., Any], x: Tensor, dt: Tensor, a: Tensor, b: 
     return function(x, 0.1 * dt.float().sigmoid(), -a.float().exp(), b, c)
 
 
+def _own_scan(x: Tensor, *others: Tensor) -> Any:
+    """The scan that takes over from fla-core's, which is in ``library_checks``."""
+    return ssd.ssd_triton(x, *others) if use_triton(x) else ssd.ssd(x, *others)
+
+
+def _convolved(function: Callable[..., Tensor], x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
+    positions = torch.cat([torch.arange(length) for length in _LENGTHS])
+    return function(x, weight, bias, None, positions[None].to(x.device))
+
+
 def _updated(choose: Callable[[adamw.Tensors], Any], *tensors: Tensor) -> list[Tensor]:
     master, mean, root, gradient = (each.float() for each in tensors)
     state = adamw.Tensors(masters=[master], means=[mean], squares=[1 + root.square()], gradients=[gradient])
@@ -227,7 +239,8 @@ def _layer_cases() -> dict[str, KernelCase]:
         "grouped matmul": _both(
             _grouped, grouped_mm.grouped_mm, grouped_mm.grouped_mm_reference, [rows, (4, 96, _WIDTH)]
         ),
-        "SSD scan": _both(_scanned, ssd.ssd, ssd.ssd_reference, scan),
+        "SSD scan": _both(_scanned, _own_scan, ssd.ssd_reference, scan),
+        "causal convolution": _both(_convolved, causal_convolution, causal_convolution_reference, [(1, *rows), (_WIDTH, 1, 4), weight]),
         "AdamW": _both(
             _updated, adamw.choose_update, lambda _: adamw.update_reference, [rows] * 4, has_gradients=False
         ),

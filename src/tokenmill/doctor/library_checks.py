@@ -6,11 +6,17 @@ import torch
 
 from tokenmill.doctor.journal import CheckJournal, error_of
 from tokenmill.kernels.checks import LibraryCheck, measure_deviation
+from tokenmill.kernels.flash_versions import flash_checks
+from tokenmill.kernels.gated_delta import gated_delta_checks
 from tokenmill.kernels.grouped_mm import grouped_mm_checks
+from tokenmill.kernels.ssd import ssd_checks
 
 __all__ = ["check_libraries"]
 
 LIBRARIES: tuple[Callable[[torch.device], Sequence[LibraryCheck]], ...] = (
+    flash_checks,
+    gated_delta_checks,
+    ssd_checks,
     grouped_mm_checks,
 )  # fmt: skip
 """Each row returns its checks for a GPU: none if the library is not installed or not made for that GPU."""

@@ -44,22 +44,29 @@ def _compiler() -> str:
     return ""
 
 
+def _package_version(name: str) -> str:
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        return importlib.metadata.version(name)
+    return ""
+
+
 def versions() -> CheckResult:
     """Name -> version of the software that a training depends on; empty for what is missing."""
-    triton = ""
-    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-        triton = importlib.metadata.version("triton")
+    optional = {name: _package_version(name) for name in ("fla-core", "flash-attn-3", "flash-attn-4")}
+    optional["ROCm"] = torch.version.hip or ""
     has_nccl = torch.version.cuda is not None and torch.distributed.is_nccl_available()
     nccl = torch.cuda.nccl.version() if has_nccl else ()  # type: ignore[no-untyped-call]  # torch's
     return {
+        "tokenmill": _package_version("tokenmill"),
         "Python": platform.python_version(),
         "torch": str(torch.__version__),
         "CUDA": torch.version.cuda or "",
         "driver": _first_match("/proc/driver/nvidia/version", r"NVRM version:.*? (\d+\.\d+[.\d]*) "),
         "NCCL": ".".join(map(str, nccl)),
-        "Triton": triton,
+        "Triton": _package_version("triton") or _package_version("triton-rocm"),
         "C compiler": _compiler(),
         "kernel": platform.release(),
+        **{name: version for name, version in optional.items() if version},
     }
 
 

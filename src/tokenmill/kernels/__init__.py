@@ -6,7 +6,8 @@
 
 ``attention`` chooses among ``attention_cuda``, ``flash`` and ``attention_tiled``, for the masks of
 ``attention_masks``; ``paged_flash`` reads a paged KV cache. ``random_normal`` draws initial weights.
-``gated_delta``, the rule of Gated DeltaNet, is plain torch on every device.
+Recurrent layers consist of ``convolution`` and of ``gated_delta`` or ``ssd``. Libraries (``fla_library``,
+``flash_versions``) are used once ``checks`` has compared them with the reference on the job's GPU.
 
 The reference serves CPUs, float64 and torch.compile; Triton kernels serve GPUs. Where Numba is
 installed, single-threaded CPU inference uses Numba kernels for norm, rope and swiglu.

@@ -16,6 +16,7 @@ from torch.backends import cuda
 
 from tokenmill.kernels.attention_masks import Mask, PackedSequences, SlidingWindow
 from tokenmill.kernels.attention_tiled import Triple, repeat_heads
+from tokenmill.kernels.flash_versions import choose_flash
 
 __all__ = ["efficient_attention", "has_efficient", "has_flash", "torch_flash_backward", "torch_flash_forward"]
 
@@ -25,7 +26,7 @@ _MAX_GRID = 65_535
 
 
 def has_flash(inputs: Triple, mask: Mask) -> bool:
-    """Whether FlashAttention takes these queries, keys and values under a mask."""
+    """Whether FlashAttention takes these queries, keys and values under a mask; it also chooses its version."""
     query = inputs[0]
     if not query.is_cuda or not (mask is None or isinstance(mask, SlidingWindow | PackedSequences)):
         return False
@@ -34,7 +35,7 @@ def has_flash(inputs: Triple, mask: Mask) -> bool:
     num_sequences = len(mask.query_lengths) if isinstance(mask, PackedSequences) else query.shape[0]
     if query.shape[-1] % 8 or num_sequences > _MAX_GRID:  # torch pads such heads before the kernel
         return False
-    return bool(cuda.can_use_flash_attention(_parameters(inputs, is_grouped=True)))
+    return bool(cuda.can_use_flash_attention(_parameters(inputs, is_grouped=True))) and choose_flash(query)
 
 
 def has_efficient(inputs: Triple, mask: Mask) -> bool:

@@ -9,6 +9,7 @@ an error. So the caller of such a kernel asks ``passes`` first, and takes its ow
 True
 """
 
+import contextvars
 import logging
 import types
 from collections.abc import Callable, Sequence
@@ -65,7 +66,7 @@ def passes(check: LibraryCheck, device: torch.device) -> bool:
         # A new thread has none of the caller's inference mode, autocast, dispatch modes and hooks on saved
         # tensors, by which recomputation would take the check for a part of its block.
         with ThreadPoolExecutor(max_workers=1) as thread:
-            fault = thread.submit(_find_fault, check, device).result()
+            fault = thread.submit(contextvars.copy_context().run, _find_fault, check, device).result()
         if fault:
             _log.warning(
                 "warning: %s failed its check on %s, so the slower reference takes over: %s. "
@@ -88,12 +89,14 @@ def assume_passed(*, is_assumed: bool = True) -> None:
 def measure_deviation(check: LibraryCheck, device: torch.device) -> float:
     """Return the largest error of outputs and gradients, each relative to the largest value of its tensor.
 
-    It is NaN if the kernel gives a NaN.
+    It is NaN if the kernel gives a NaN, and infinite if it gives other shapes.
     """
     random = torch.Generator().manual_seed(0)
     inputs = [torch.randn(shape, generator=random).to(check.dtype) for shape in check.shapes]
     actual = _results(check.kernel, [each.to(device) for each in inputs], has_gradients=check.has_gradients)
     expected = _results(check.reference, [each.float() for each in inputs], has_gradients=check.has_gradients)
+    if [each.shape for each in actual] != [each.shape for each in expected]:
+        return float("inf")
     pairs = zip(actual, expected, strict=True)
     return float(torch.stack([(ours - exact).abs().max() / exact.abs().max() for ours, exact in pairs]).max())
 
@@ -106,9 +109,7 @@ def _results(function: Callable[..., Any], inputs: Sequence[Tensor], *, has_grad
     if has_gradients:
         random = torch.Generator().manual_seed(1)
         weights = [torch.randn(each.shape, generator=random).bfloat16().to(each) for each in outputs]
-        # Autograd's own thread for this GPU may be the one that waits for the check.
-        with torch.autograd.set_multithreading_enabled(False):
-            outputs += torch.autograd.grad(outputs, leaves, weights)
+        outputs += torch.autograd.grad(outputs, leaves, weights)
     return [each.detach().cpu().float() for each in outputs]
 
 
@@ -118,7 +119,8 @@ def _find_fault(check: LibraryCheck, device: torch.device) -> str:
     if gpus:
         torch.cuda.set_device(device)  # every thread begins on the first GPU
     try:
-        with torch.random.fork_rng(gpus):
+        # Autograd's own thread for this GPU may be the one that waits for the check.
+        with torch.random.fork_rng(gpus), torch.autograd.set_multithreading_enabled(False):
             deviation = measure_deviation(check, device)
     except Exception as error:  # whatever a library, its import or its compiler raises
         return f"{type(error).__name__}: {' '.join(str(error).split()).rstrip('.')}"

@@ -3,9 +3,9 @@
     S ← exp(g_t) S      u_t = β_t (v_t - Sᵀ k_t)      S ← S + k_t u_tᵀ      o_t = Sᵀ q_t / √K
 
 One state S [K, V] per value head, in at least float32; queries and keys are first scaled to unit length.
-Two versions, both in plain torch: the recurrence, token by token, and the chunked form, in which the u_t of
+Two versions are in plain torch: the recurrence, token by token, and the chunked form, in which the u_t of
 a chunk solve one triangular system and only the states are passed from chunk to chunk. In float64 they agree
-to 1e-12, outputs and gradients.
+to 1e-12, outputs and gradients. On a GPU, bfloat16 goes to the chunked kernels of ``fla-core``.
 
 Shape letters:
 
@@ -13,6 +13,8 @@ Shape letters:
     Z chunks   L positions of a chunk
 """
 
+import functools
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -20,9 +22,11 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill.kernels import DELTA_CHUNK
+from tokenmill.kernels.checks import LibraryCheck
+from tokenmill.kernels.fla_library import CHECK_LENGTH, check_resets, fla_ops, has_fla, use_fla, with_resets
 from tokenmill.kernels.jit import apply
 
-__all__ = ["gated_delta", "gated_delta_chunked", "gated_delta_reference"]
+__all__ = ["gated_delta", "gated_delta_checks", "gated_delta_chunked", "gated_delta_reference"]
 
 _UNIT_EPS = 1e-6
 """Added to the squared length of queries and keys, as in flash-linear-attention."""
@@ -39,7 +43,7 @@ def gated_delta(
 ) -> tuple[Tensor, Tensor]:
     """Run the rule over sequences, or over a further piece of them.
 
-    Only the inputs are kept for the backward pass, which computes the chunks again.
+    Little but the inputs is kept for the backward pass, which computes the chunks again.
 
     Args:
         query: [B, S, G, K]; a key head serves N / G consecutive value heads.
@@ -57,11 +61,64 @@ def gated_delta(
     state = _first_state(key, value, initial_state)
     if value.shape[1] == 1 and resets is None:
         return gated_delta_reference(query, key, value, log_decay, beta, state)
-    run = apply
+    run = _run_chunks
     if torch.compiler.is_compiling():  # a graph would unroll the loop over chunks and keep its intermediates
-        run = torch.compiler.disable(apply)  # type: ignore[no-untyped-call]  # torch's
-    output, final = run(_Recomputed, query, key, value, log_decay, beta, state, resets)
+        run = torch.compiler.disable(_run_chunks)  # type: ignore[no-untyped-call]  # torch's
+    return run(query, key, value, log_decay, beta, state, resets)
+
+
+def _run_chunks(query: Tensor, key: Tensor, value: Tensor, *others: Any) -> tuple[Tensor, Tensor]:
+    if use_fla(_build_check(key.shape[2:], value.shape[2:]), value, query, key):
+        return gated_delta_fla(query, key, value, *others)
+    output, final = apply(_Recomputed, query, key, value, *others)
     return output, final
+
+
+def gated_delta_fla(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    log_decay: Tensor,
+    beta: Tensor,
+    initial_state: Tensor | None = None,
+    resets: Tensor | None = None,
+) -> tuple[Tensor, Tensor]:
+    """The chunked form by the kernels of ``fla-core``; arguments as in ``gated_delta``."""
+    # With both states in every call there is one variant of each kernel, which is the one that was checked.
+    output, final = fla_ops().chunk_gated_delta_rule(
+        query,
+        key,
+        value,
+        g=with_resets(log_decay, resets),
+        beta=beta.float(),
+        initial_state=_first_state(key, value, initial_state),
+        output_final_state=True,
+        use_qk_l2norm_in_kernel=True,
+    )
+    return output, final
+
+
+def gated_delta_checks(device: torch.device) -> list[LibraryCheck]:
+    """Return the check of ``fla-core`` at the sizes of Qwen3.5-9B, if a device can use that library."""
+    return [_build_check((16, 128), (32, 128))] if device.type == "cuda" and has_fla() else []
+
+
+@functools.cache
+def _build_check(keys: tuple[int, ...], values: tuple[int, ...]) -> LibraryCheck:
+    """Return the check for key heads (G, K) and value heads (N, V), for which kernels are compiled."""
+
+    def run(rule: Callable[..., Any], *inputs: Tensor) -> Any:
+        query, key, value, rate, beta, state = inputs
+        log_decay = -0.03 * rate.float().sigmoid()  # so slow that a state outlasts a chunk
+        return rule(query, key, value, log_decay, beta.float().sigmoid(), state, check_resets(value))
+
+    of_token = [(1, CHECK_LENGTH, *each) for each in (keys, keys, values, values[:1], values[:1])]
+    return LibraryCheck(
+        name=f"fla-core's gated delta rule (keys {keys[0]} x {keys[1]}, values {values[0]} x {values[1]})",
+        kernel=functools.partial(run, gated_delta_fla),
+        reference=functools.partial(run, gated_delta_chunked),
+        shapes=[*of_token, (1, values[0], keys[1], values[1])],
+    )
 
 
 def gated_delta_reference(

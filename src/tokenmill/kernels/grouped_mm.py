@@ -101,6 +101,8 @@ def _torch_holds(inputs: Tensor, weight: Tensor) -> bool:
 def _prefers_triton(inputs: Tensor, weight: Tensor) -> bool:
     """Except on sm_90 and sm_100 torch reads ``ends`` on the host, which a CUDA graph of decoding cannot."""
     is_inference = use_triton(inputs, weight) and torch.is_inference_mode_enabled()
+    if torch.version.hip:  # AMD numbers its GPUs from 9 too
+        return is_inference
     return is_inference and torch.cuda.get_device_capability(inputs.device)[0] not in (9, 10)
 
 

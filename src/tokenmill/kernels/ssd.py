@@ -6,7 +6,7 @@ One state h [P, D] per head, in at least float32. Three versions: the recurrence
 over chunks (section 6, listing 1), a product within each chunk and a recurrence between chunks; and that
 scan with Triton kernels for the products of the forward pass, whose backward pass reruns the plain
 scan. Tolerances of the Triton version against float64: at most twice the error of the plain scan
-in the same dtype, outputs and gradients.
+in the same dtype, outputs and gradients. On a GPU, both passes in bfloat16 go to the kernels of ``fla-core``.
 
 Shape letters:
 
@@ -14,6 +14,8 @@ Shape letters:
     Z chunks   L positions of a chunk   R heads of a group
 """
 
+import functools
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -21,9 +23,11 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill.kernels import SSD_CHUNK
+from tokenmill.kernels.checks import LibraryCheck
+from tokenmill.kernels.fla_library import CHECK_LENGTH, check_resets, fla_ops, has_fla, use_fla, with_resets
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, use_triton
 
-__all__ = ["ssd", "ssd_decay", "ssd_reference"]
+__all__ = ["ssd", "ssd_checks", "ssd_decay", "ssd_reference"]
 
 CHUNK = SSD_CHUNK
 """Positions of a chunk: the work within chunks grows with it, that between them shrinks."""
@@ -89,8 +93,35 @@ def ssd_triton(
     x: Tensor, dt: Tensor, a: Tensor, b: Tensor, c: Tensor, initial_state: Tensor | None = None
 ) -> tuple[Tensor, Tensor]:
     """The scan over chunks by Triton's kernels; arguments as in ``ssd``."""
-    y, final = apply(_Scan, x, dt, a, b, c, _first_state(x, b, initial_state), None)
+    y, final = apply(_Scan, ssd_chunked, x, dt, a, b, c, _first_state(x, b, initial_state), None)
     return y, final
+
+
+def ssd_fla(
+    x: Tensor,
+    dt: Tensor,
+    a: Tensor,
+    b: Tensor,
+    c: Tensor,
+    initial_state: Tensor | None = None,
+    resets: Tensor | None = None,
+) -> tuple[Tensor, Tensor]:
+    """The scan by the kernels of ``fla-core``; arguments as in ``ssd``.
+
+    It is linear attention with queries C, keys B, values Δ x and a decay for each head (section 5).
+    """
+    repeats = x.shape[2] // b.shape[2]
+    c_bsnd, b_bsnd = (part[:, :, :, None].expand(-1, -1, -1, repeats, -1).flatten(2, 3) for part in (c, b))
+    y, final = fla_ops().chunk_simple_gla(
+        c_bsnd,
+        b_bsnd,
+        x * dt.to(x.dtype)[..., None],
+        g=with_resets(dt.float() * a.float(), resets),
+        scale=1.0,
+        initial_state=_first_state(x, b, initial_state).mT,
+        output_final_state=True,
+    )
+    return y, final.mT.contiguous()
 
 
 def ssd(
@@ -117,10 +148,37 @@ def ssd(
         y [B, S, N, P] in the dtype of x, and the state after the last position [B, N, P, D] in at least
         float32.
     """
+    if torch.compiler.is_compiling() and x.is_cuda and x.dtype == torch.bfloat16:
+        y, final = torch.compiler.disable(ssd)(x, dt, a, b, c, initial_state, resets)  # type: ignore[no-untyped-call]  # torch's
+        return y, final
     if use_triton(x, b, c) and x.dtype == b.dtype == c.dtype:
-        y, final = apply(_Scan, x, dt, a, b, c, _first_state(x, b, initial_state), resets)
+        scan = ssd_fla if use_fla(_build_check(*x.shape[2:], b.shape[3]), x, b, c) else ssd_chunked
+        y, final = apply(_Scan, scan, x, dt, a, b, c, _first_state(x, b, initial_state), resets)
         return y, final
     return ssd_chunked(x, dt, a, b, c, initial_state, resets)
+
+
+def ssd_checks(device: torch.device) -> list[LibraryCheck]:
+    """Return the check of ``fla-core`` at the sizes of mamba2-130m, if a device can use that library."""
+    return [_build_check(24, 64, 128)] if device.type == "cuda" and has_fla() else []
+
+
+@functools.cache
+def _build_check(num_heads: int, head_dim: int, state_size: int) -> LibraryCheck:
+    """Return the check for the sizes for which kernels are compiled."""
+
+    def run(scan: Callable[..., Any], x: Tensor, dt: Tensor, *others: Tensor) -> Any:
+        # The gradient of a is a sum that may cancel; that of Δ shows the same terms one by one.
+        a = -torch.linspace(0.5, 4.0, num_heads, device=x.device)
+        return scan(x, 0.05 * dt.float().sigmoid(), a, *others, check_resets(x))
+
+    of_token = (num_heads, head_dim), (num_heads,), (1, state_size), (1, state_size)
+    return LibraryCheck(
+        name=f"fla-core's Mamba-2 scan (heads {num_heads} x {head_dim}, state {state_size})",
+        kernel=functools.partial(run, ssd_fla),
+        reference=functools.partial(run, ssd_chunked),
+        shapes=[*((1, CHECK_LENGTH, *each) for each in of_token), (1, num_heads, head_dim, state_size)],
+    )
 
 
 def ssd_decay(dt: Tensor, a: Tensor) -> Tensor:
@@ -190,7 +248,7 @@ def _tile(
 def _states_kernel(
     x: Value, dt: Value, log: Value, b: Value, states: Value, num_places: Value, num_heads: Value,
     num_groups: Value, head_dim: Value, state_dim: Value, CHUNK: constexpr, BLOCK: constexpr,
-    HEAD: constexpr, STATE: constexpr,
+    HEAD: constexpr, STATE: constexpr, PRECISION: constexpr,
 ) -> None:  # fmt: skip
     """A chunk's contribution to the state of a head: Σ exp(log_last - log_l) Δ_l x_l B_lᵀ."""
     num_chunks = (num_places + CHUNK - 1) // CHUNK
@@ -209,7 +267,7 @@ def _states_kernel(
         values = _tile(x, rows, num_places, num_heads * head_dim, head_dim, HEAD).to(tl.float32)
         keys = _tile(b, rows, num_places, num_groups * state_dim, state_dim, STATE).to(tl.float32)
         # the state is kept in float32, and so are its terms
-        total = tl.dot(tl.trans(values * share[:, None]), keys, total, input_precision="tf32x3")
+        total = tl.dot(tl.trans(values * share[:, None]), keys, total, input_precision=PRECISION)
     row, column = tl.arange(0, HEAD), tl.arange(0, STATE)
     base = states + (tl.program_id(0).to(tl.int64) * num_heads + head) * head_dim * state_dim
     inside = (row < head_dim)[:, None] & (column < state_dim)[None, :]
@@ -271,24 +329,30 @@ def _forward(x: Tensor, dt: Tensor, a: Tensor, b: Tensor, c: Tensor, state: Tens
         "STATE": max(16, power_of_two(state_dim)),
     }
     grid = (num_batches * num_chunks, num_heads)
-    _states_kernel[grid](x, steps, log, b, added, *sizes, **blocks)
+    precision = "ieee" if torch.version.hip else "tf32x3"  # Triton's backend for AMD refuses the latter
+    _states_kernel[grid](x, steps, log, b, added, *sizes, **blocks, PRECISION=precision)
     starts, final = _between_chunks(added, log[:, :, -1], state)
     _scan_kernel[(*grid, CHUNK // _BLOCK)](x, steps, log, b, c, starts, y, *sizes, **blocks)
     return y, final
 
 
 class _Scan(torch.autograd.Function):
-    """The Triton scan, which keeps only its inputs; the backward pass, and resets, take the plain scan."""
+    """A scan that keeps only its inputs and runs again in the backward pass.
+
+    ``ssd_fla`` would keep a copy of B and C for every head, and ``ssd_chunked`` all its intermediates.
+    The forward pass of the latter takes the Triton kernels above unless there are resets.
+    """
 
     @staticmethod
-    def forward(ctx: Any, *inputs: Any) -> tuple[Tensor, Tensor]:
+    def forward(ctx: Any, scan: Callable[..., tuple[Tensor, Tensor]], *inputs: Any) -> tuple[Tensor, Tensor]:
+        ctx.scan = scan
         *tensors, ctx.resets = inputs
         ctx.save_for_backward(*tensors)
-        return _forward(*tensors) if ctx.resets is None else ssd_chunked(*inputs)
+        return _forward(*tensors) if scan is ssd_chunked and ctx.resets is None else scan(*inputs)
 
     @staticmethod
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
         leaves = [part.detach().requires_grad_() for part in ctx.saved_tensors]
         with torch.enable_grad():
-            outputs = ssd_chunked(*[*leaves, ctx.resets])
-        return *torch.autograd.grad(outputs, leaves, grad_outputs), None
+            outputs = ctx.scan(*leaves, ctx.resets)
+        return None, *torch.autograd.grad(outputs, leaves, grad_outputs), None

@@ -23,8 +23,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from tokenmill.kernels.jit import use_triton
 from tokenmill.kernels.norm import rms_norm
 from tokenmill.kernels.ssd import ssd, ssd_decay, ssd_reference
+from tokenmill.kernels.swiglu import swiglu
 from tokenmill.models.layers.mamba import EXACT_IN_MAMBA, MambaConfig
 from tokenmill.models.norms import norm_over_ranks
 from tokenmill.models.parameters import Initialiser, constant
@@ -105,15 +107,22 @@ class Mamba(nn.Module):
         inputs = x_bsnp, dt_bsn, b_bsgd, c_bsgd
         y_bsnp = self._scan_cached(inputs, texts) if texts else self._scan(*inputs, positions)
         y_bsnp = y_bsnp + (self.get_parameter("d")[:, None] * x_bsnp).to(y_bsnp.dtype)
-        gated_bsf = y_bsnp.flatten(2) * functional.silu(self.z(u_bsh))
-        per_group = gated_bsf.view(*b_bsgd.shape[:3], -1)
-        weight = self.norm.view(b_bsgd.shape[2], -1)
+        result: Tensor = self.output(self._gated_norm(y_bsnp.flatten(2), self.z(u_bsh), b_bsgd.shape[2]))
+        return result
+
+    def _gated_norm(self, y_bsf: Tensor, z_bsf: Tensor, num_groups: int) -> Tensor:
+        """Multiply by silu(z), and normalise each of this rank's groups."""
+        is_fused = use_triton(y_bsf, z_bsf)
+        gated_bsf = swiglu(z_bsf, y_bsf) if is_fused else y_bsf * functional.silu(z_bsf)
+        if is_fused and num_groups == 1 and self._sharing is None:
+            return rms_norm(gated_bsf, self.norm, self._norm_eps)
+        per_group = gated_bsf.view(*y_bsf.shape[:2], num_groups, -1)
+        weight = self.norm.view(num_groups, -1)
         if self._sharing is None:
             normed_bsgf = weight * rms_norm(per_group, weight.new_ones(weight.shape[1]), self._norm_eps)
         else:
             normed_bsgf = weight * norm_over_ranks(per_group, self._norm_eps, self._sharing)
-        result: Tensor = self.output(normed_bsgf.flatten(2))
-        return result
+        return normed_bsgf.flatten(2)
 
     def _scan_cached(self, inputs: Sequence[Tensor], sequences: CachedSequences) -> Tensor:
         """Scan each sequence from its cached state, and update that."""

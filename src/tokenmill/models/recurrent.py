@@ -14,9 +14,9 @@ from typing import Protocol, runtime_checkable
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional
 
 from tokenmill.errors import ConfigError
+from tokenmill.kernels.convolution import causal_convolution
 from tokenmill.models.parameters import Initialiser
 from tokenmill.parallel.autograd_collectives import gather_seq
 from tokenmill.parallel.context_parallel import join_parts
@@ -78,9 +78,10 @@ class CausalConvolution(nn.Module):
         """
         if sequences:
             return continue_sequences(self._step, [x_bsc], self._name, sequences)
-        layout, reach, zeros = self._layout, self._reach, self._zeros(x_bsc)
+        layout = self._layout
+        reach = self._reach
         if layout.cp.size == 1:
-            return self._convolve(x_bsc, zeros, positions)
+            return self._convolve(x_bsc, None, positions)
         chunks = local_chunks(x_bsc, layout)
         if chunks[0].shape[1] < reach:
             raise ConfigError(
@@ -92,7 +93,7 @@ class CausalConvolution(nn.Module):
             )
         ends = gather_chunks(torch.stack([chunk[:, chunk.shape[1] - reach :] for chunk in chunks]), layout)
         # Every rank's graph uses the whole gather, because all ranks must join its backward pass.
-        before = torch.cat([zeros[None], ends[:-1]])
+        before = torch.cat([self._zeros(x_bsc)[None], ends[:-1]])
         places = [None] * len(chunks) if positions is None else local_chunks(positions, layout)
         parts = zip(chunks, chunk_ids(layout), places, strict=True)
         return torch.cat([self._convolve(chunk, before[number], own) for chunk, number, own in parts], dim=1)
@@ -105,17 +106,8 @@ class CausalConvolution(nn.Module):
         last_bkc = torch.cat([before_bkc, x_bsc], dim=1)[:, x_bsc.shape[1] :].clone()
         return self._convolve(x_bsc, before_bkc, None), last_bkc
 
-    def _convolve(self, x_bsc: Tensor, before_bkc: Tensor, positions: Tensor | None) -> Tensor:
-        padded_bsc = torch.cat([before_bkc, x_bsc], dim=1)
-        if positions is None:
-            result = functional.conv1d(padded_bsc.mT, self.weight, self.bias, groups=len(self.weight))
-            return functional.silu(result).mT
-        exact = torch.promote_types(x_bsc.dtype, torch.float32)
-        total_bsc = x_bsc.new_zeros(1, dtype=exact) if self.bias is None else self.bias.to(exact)
-        for tap, weight_c in enumerate(self.weight[:, 0].T):
-            is_inside = (positions >= self._reach - tap)[..., None]
-            total_bsc = total_bsc.addcmul(padded_bsc[:, tap : tap + x_bsc.shape[1]] * is_inside, weight_c)
-        return functional.silu(total_bsc.to(x_bsc.dtype))
+    def _convolve(self, x_bsc: Tensor, before_bkc: Tensor | None, positions: Tensor | None) -> Tensor:
+        return causal_convolution(x_bsc, self.weight, self.bias, before_bkc, positions)
 
 
 def continue_sequences(

@@ -10,12 +10,14 @@
 """
 
 import functools
+import importlib.util
 import itertools
 import logging
 import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 from tokenmill import storage
@@ -42,6 +44,11 @@ import ctypes
 cuda, count = ctypes.CDLL("libcuda.so.1"), ctypes.c_int()
 print(0 if cuda.cuInit(0) or cuda.cuDeviceGetCount(ctypes.byref(count)) else count.value)
 """
+_COUNT_AMD = """
+import ctypes, sys
+hip, count = ctypes.CDLL(sys.argv[1]), ctypes.c_int()
+print(0 if hip.hipGetDeviceCount(ctypes.byref(count)) else count.value)
+"""
 _COUNT_SECONDS = 120.0
 _log = logging.getLogger("tokenmill.driver")
 
@@ -65,10 +72,23 @@ def were_gpus_given() -> bool:
     return any(map(variables().get, allocated)) or bool(visible_gpus())
 
 
+def _find_hip() -> str:
+    """Return the library of AMD's runtime if torch is a build for ROCm; no other build can use such GPUs."""
+    spec = importlib.util.find_spec("torch")
+    if spec is None or spec.origin is None:
+        return ""
+    folder = Path(spec.origin).with_name("lib")
+    if not (folder / "libtorch_hip.so").exists():
+        return ""
+    # Wheels bring the runtime. Other builds are linked to the system's, whose symbols are found through them.
+    return str(min(folder.glob("libamdhip64.so*"), default=folder / "libc10_hip.so"))
+
+
 @functools.cache
 def _count_gpus() -> int:
-    """Ask CUDA's driver in a subprocess: a process that has initialised CUDA ignores the variable."""
-    command = [sys.executable, "-I", "-S", "-c", _COUNT]
+    """Ask the driver in a subprocess: a process that has initialised CUDA ignores the variable."""
+    hip = _find_hip()
+    command = [sys.executable, "-I", "-S", "-c", *([_COUNT_AMD, hip] if hip else [_COUNT])]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=_COUNT_SECONDS, check=False)
     except (OSError, subprocess.TimeoutExpired):
@@ -139,6 +159,7 @@ class GpuPool:
                 self._warned.add(job.name)
                 warn_of_shortage(job, num_tasks, ())
             return num_tasks
+        _refuse_hip_variable(job)
         least = gpus_of(job, num_tasks if job.layout == "gang" else 1)
         if least > len(self.ids):
             raise _too_few(job, least, self.ids)
@@ -170,6 +191,19 @@ class GpuPool:
         """Keep GPUs from other launches for as long as a process lives, if its job asks for GPUs."""
         if launch.folder.job.resources.mean_gpus:
             self._reservations.append(_Reservation(ids, launch, is_alive))
+
+
+def _refuse_hip_variable(job: Job) -> None:
+    """ROCm obeys ``CUDA_VISIBLE_DEVICES`` only without its own variable; all tasks would take one GPU."""
+    listed = variables().get("HIP_VISIBLE_DEVICES")
+    if listed and _find_hip():
+        raise SubmissionError(
+            "ROCm's HIP_VISIBLE_DEVICES would override the GPUs that each task is given",
+            where=f"job {job.name}",
+            expected=f"the GPUs in {VISIBLE_GPUS}",
+            got=f"HIP_VISIBLE_DEVICES={listed}",
+            fix=f"export {VISIBLE_GPUS}={listed}; unset HIP_VISIBLE_DEVICES",
+        )
 
 
 def _too_few(job: Job, wanted: int, ids: GpuIds) -> SubmissionError:

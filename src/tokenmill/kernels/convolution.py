@@ -1,0 +1,190 @@
+"""The short convolution of Mamba-2 and Gated DeltaNet: causal, depthwise, and followed by SiLU.
+
+    y_t = silu(bias + Σ_j weight_j x_{t - (W - 1 - j)})
+
+The Triton version reads the documents' positions on the GPU. That of ``fla-core`` needs their lengths on the
+host, which would have to wait for them.
+
+Shape letters: B batch, S positions, C channels, W taps, K = W - 1 inputs before the first position.
+"""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_triton
+
+__all__ = ["causal_convolution", "causal_convolution_reference"]
+
+_ROWS = 64
+_COLUMNS = 64
+
+
+def causal_convolution(
+    x: Tensor, weight: Tensor, bias: Tensor | None, before: Tensor | None, positions: Tensor | None
+) -> Tensor:
+    """Convolve sequences, or a further piece of them.
+
+    Args:
+        x: [B, S, C].
+        weight: [C, 1, W].
+        bias: [C].
+        before: [B, K, C], the last inputs of the piece before; None: zeros.
+        positions: [B, S] or [1, S], each within its document, from outside which it gets no input.
+
+    Returns:
+        [B, S, C].
+    """
+    run = causal_convolution_triton if use_triton(x, weight) else causal_convolution_reference
+    return run(x, weight, bias, before, positions)
+
+
+def causal_convolution_reference(
+    x: Tensor, weight: Tensor, bias: Tensor | None, before: Tensor | None, positions: Tensor | None
+) -> Tensor:
+    """The convolution in plain torch; arguments as in ``causal_convolution``."""
+    reach = weight.shape[2] - 1
+    before = x.new_zeros(len(x), reach, x.shape[2]) if before is None else before
+    padded_bsc = torch.cat([before, x], dim=1)
+    if positions is None:
+        return functional.silu(functional.conv1d(padded_bsc.mT, weight, bias, groups=len(weight))).mT
+    exact = torch.promote_types(x.dtype, torch.float32)
+    total_bsc = x.new_zeros(1, dtype=exact) if bias is None else bias.to(exact)
+    for tap, weight_c in enumerate(weight[:, 0].T):
+        is_inside = (positions >= reach - tap)[..., None]
+        total_bsc = total_bsc.addcmul(padded_bsc[:, tap : tap + x.shape[1]] * is_inside, weight_c)
+    return functional.silu(total_bsc.to(x.dtype))
+
+
+def causal_convolution_triton(
+    x: Tensor, weight: Tensor, bias: Tensor | None, before: Tensor | None, positions: Tensor | None
+) -> Tensor:
+    """The convolution by Triton's kernels, which keep only their inputs; as ``causal_convolution``."""
+    if before is not None:
+        reach = before.shape[1]
+        positions = None if positions is None else functional.pad(positions, (reach, 0))
+        whole = causal_convolution_triton(torch.cat([before, x], dim=1), weight, bias, None, positions)
+        return whole[:, reach:].contiguous()
+    if positions is not None:
+        positions = positions.expand(x.shape[:2]).contiguous()
+    result: Tensor = apply(_Convolution, x.contiguous(), weight.contiguous(), bias, positions)
+    return result
+
+
+@jit
+def _reach_of(positions: Value, rows: Value, num_rows: Value, length: Value) -> Any:
+    """Number of earlier inputs that belong to each row's sequence and document; -1 beyond the last row."""
+    reach = rows % length
+    if positions is not None:
+        reach = tl.minimum(reach, tl.load(positions + rows, mask=rows < num_rows, other=0))
+    return tl.where(rows < num_rows, reach, -1)
+
+
+@jit
+def _load_rows(base: Value, rows: Value, is_read: Value, columns: Value, width: Value) -> Any:
+    """A tile in float32, with zeros in the rows that are not read."""
+    inside = is_read[:, None] & (columns < width)[None, :]
+    return tl.load(base + rows[:, None] * width + columns[None, :], mask=inside, other=0.0).to(tl.float32)
+
+
+@jit
+def _store_rows(base: Value, tile: Value, rows: Value, num_rows: Value, columns: Value, width: Value) -> None:
+    inside = (rows < num_rows)[:, None] & (columns < width)[None, :]
+    tl.store(base + rows[:, None] * width + columns[None, :], tile.to(base.dtype.element_ty), mask=inside)
+
+
+@jit
+def _sum_taps(
+    x: Value, weight: Value, bias: Value, rows: Value, reach: Value, columns: Value, width: Value,
+    TAPS: constexpr, ROWS: constexpr, COLUMNS: constexpr,
+) -> Any:  # fmt: skip
+    """A tile of the convolution before SiLU."""
+    total = tl.zeros([ROWS, COLUMNS], dtype=tl.float32)
+    if bias is not None:
+        total += tl.load(bias + columns, mask=columns < width, other=0.0).to(tl.float32)[None, :]
+    for back in tl.static_range(TAPS):
+        tap = tl.load(weight + columns * TAPS + (TAPS - 1 - back), mask=columns < width, other=0.0)
+        total += _load_rows(x, rows - back, reach >= back, columns, width) * tap.to(tl.float32)[None, :]
+    return total
+
+
+@jit
+def _forward_kernel(
+    x: Value, weight: Value, bias: Value, positions: Value, y: Value, num_rows: Value, length: Value,
+    width: Value, TAPS: constexpr, ROWS: constexpr, COLUMNS: constexpr,
+) -> None:  # fmt: skip
+    rows = tl.program_id(0).to(tl.int64) * ROWS + tl.arange(0, ROWS)
+    columns = tl.program_id(1) * COLUMNS + tl.arange(0, COLUMNS)
+    reach = _reach_of(positions, rows, num_rows, length)
+    total = _sum_taps(x, weight, bias, rows, reach, columns, width, TAPS, ROWS, COLUMNS)
+    _store_rows(y, total * tl.sigmoid(total), rows, num_rows, columns, width)
+
+
+@jit
+def _taps_kernel(
+    x: Value, weight: Value, bias: Value, positions: Value, grad_y: Value, grad_total: Value, sums: Value,
+    num_rows: Value, length: Value, width: Value, TAPS: constexpr, ROWS: constexpr, COLUMNS: constexpr,
+) -> None:  # fmt: skip
+    """A tile of the gradient before SiLU, and its terms [W + 1, C] of the gradients of taps and bias."""
+    tile = tl.program_id(0).to(tl.int64)
+    rows = tile * ROWS + tl.arange(0, ROWS)
+    columns = tl.program_id(1) * COLUMNS + tl.arange(0, COLUMNS)
+    reach = _reach_of(positions, rows, num_rows, length)
+    total = _sum_taps(x, weight, bias, rows, reach, columns, width, TAPS, ROWS, COLUMNS)
+    share = tl.sigmoid(total)
+    grad = _load_rows(grad_y, rows, reach >= 0, columns, width) * share * (1.0 + total * (1.0 - share))
+    _store_rows(grad_total, grad, rows, num_rows, columns, width)
+    own = sums + tile * (TAPS + 1) * width + columns
+    tl.store(own + TAPS * width, tl.sum(grad, axis=0), mask=columns < width)
+    for back in tl.static_range(TAPS):
+        terms = grad * _load_rows(x, rows - back, reach >= back, columns, width)
+        tl.store(own + (TAPS - 1 - back) * width, tl.sum(terms, axis=0), mask=columns < width)
+
+
+@jit
+def _inputs_kernel(
+    grad_total: Value, weight: Value, positions: Value, grad_x: Value, num_rows: Value, length: Value,
+    width: Value, TAPS: constexpr, ROWS: constexpr, COLUMNS: constexpr,
+) -> None:  # fmt: skip
+    """A tile of the inputs' gradient, from the later rows that reach back to it."""
+    rows = tl.program_id(0).to(tl.int64) * ROWS + tl.arange(0, ROWS)
+    columns = tl.program_id(1) * COLUMNS + tl.arange(0, COLUMNS)
+    total = tl.zeros([ROWS, COLUMNS], dtype=tl.float32)
+    for back in tl.static_range(TAPS):
+        tap = tl.load(weight + columns * TAPS + (TAPS - 1 - back), mask=columns < width, other=0.0)
+        reach = _reach_of(positions, rows + back, num_rows, length)
+        grad = _load_rows(grad_total, rows + back, reach >= back, columns, width)
+        total += grad * tap.to(tl.float32)[None, :]
+    _store_rows(grad_x, total, rows, num_rows, columns, width)
+
+
+def _plan_launch(x: Tensor, weight: Tensor) -> tuple[tuple[int, int], dict[str, int]]:
+    """Return the grid and the sizes that all three kernels take."""
+    batch, length, width = x.shape
+    sizes = {"num_rows": batch * length, "length": length, "width": width}
+    sizes |= {"TAPS": weight.shape[2], "ROWS": _ROWS, "COLUMNS": _COLUMNS, "num_warps": 8}
+    return (divide_up(batch * length, _ROWS), divide_up(width, _COLUMNS)), sizes
+
+
+class _Convolution(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, positions: Tensor | None) -> Tensor:
+        ctx.save_for_backward(x, weight, bias, positions)
+        grid, sizes = _plan_launch(x, weight)
+        y = torch.empty_like(x)
+        _forward_kernel[grid](x, weight, bias, positions, y, **sizes)
+        return y
+
+    @staticmethod
+    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, Tensor, Tensor | None, None]:
+        x, weight, bias, positions = ctx.saved_tensors
+        grid, sizes = _plan_launch(x, weight)
+        grad_total = torch.empty_like(x)
+        grad_x = torch.empty_like(x)
+        sums = x.new_empty(grid[0], weight.shape[2] + 1, len(weight), dtype=torch.float32)
+        _taps_kernel[grid](x, weight, bias, positions, grad_outputs[0].contiguous(), grad_total, sums, **sizes)
+        _inputs_kernel[grid](grad_total, weight, positions, grad_x, **sizes)
+        summed = sums.sum(dim=0).to(weight.dtype)
+        return grad_x, summed[:-1].T[:, None].contiguous(), None if bias is None else summed[-1], None

@@ -1,0 +1,145 @@
+"""The choice of the FlashAttention behind torch's operations: version 3 or 4 where installed, else torch's.
+
+``activate_flash_attention_impl`` replaces the operations that ``attention_cuda`` calls, in the whole process.
+So a version is checked for every head dim that it meets, and one failure ends its use.
+
+Tensors are [S, H, D]: positions, heads, head dim.
+"""
+
+import functools
+import importlib.util
+import itertools
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+from torch.nn import attention, functional
+
+from tokenmill.kernels.checks import LibraryCheck, passes
+
+__all__ = ["flash_checks"]
+
+_MODULES = {"FA3": "flash_attn_interface", "FA4": "flash_attn.cute"}
+_VERSIONS = {9: ("FA3", "FA4"), 10: ("FA4",)}
+"""Major compute capability -> the versions that torch accepts for it, the preferred one first."""
+_LENGTHS = (70, 1, 229)
+_WINDOW = 48
+_FORMS = (
+    {"is_packed": False, "is_causal": True, "window": 0},
+    {"is_packed": False, "is_causal": False, "window": 0},
+    {"is_packed": True, "is_causal": True, "window": 0},
+    {"is_packed": True, "is_causal": False, "window": 0},
+    {"is_packed": True, "is_causal": True, "window": _WINDOW},
+)
+_failed: set[str] = set()
+
+
+def choose_flash(query: Tensor) -> bool:
+    """Activate the best version that passes its check for such queries; False if no version may take them."""
+    if torch.compiler.is_compiling():
+        return True
+    if torch.version.hip:  # another library, with conventions of its own, is behind the same operations
+        return passes(_build_check(None, query.shape[-1], query.dtype), query.device)
+    versions = _find_versions(query.device)
+    if not versions or torch.cuda.is_current_stream_capturing():
+        return True
+    if torch.is_inference_mode_enabled() and not attention.current_flash_attention_impl():
+        return True  # a server's first request would wait for the compilation of backward passes
+    for version in versions:
+        if version not in _failed and passes(_build_check(version, query.shape[-1], query.dtype), query.device):
+            _activate(version)
+            return True
+        _failed.add(version)
+    _activate(None)
+    return True
+
+
+def flash_checks(device: torch.device) -> list[LibraryCheck]:
+    """Return the checks of the versions that are installed for a GPU, at the most common head dim."""
+    versions = (None,) if torch.version.hip else _find_versions(device)
+    return [_build_check(version, 128, torch.bfloat16) for version in versions]
+
+
+@functools.cache
+def _find_versions(device: torch.device) -> tuple[str, ...]:
+    major, _ = torch.cuda.get_device_capability(device)
+    return tuple(version for version in _VERSIONS.get(major, ()) if _is_installed(_MODULES[version]))
+
+
+def _is_installed(module: str) -> bool:
+    try:
+        return importlib.util.find_spec(module) is not None
+    except ModuleNotFoundError:
+        return False
+    except Exception:  # its parent package is there but broken, which the check will report
+        return True
+
+
+def _activate(version: str | None) -> None:
+    if version == attention.current_flash_attention_impl():
+        return
+    if version is None:
+        attention.restore_flash_attention_impl()
+    else:
+        attention.activate_flash_attention_impl(version)
+
+
+@functools.cache
+def _build_check(version: str | None, head_dim: int, dtype: torch.dtype) -> LibraryCheck:
+    def kernel(*inputs: Tensor) -> list[Tensor]:
+        before = attention.current_flash_attention_impl()
+        try:
+            _activate(version)
+            return _run_forms(_attend, *inputs)
+        finally:
+            _activate(before)
+
+    title = version.replace("FA", "FlashAttention-") if version else "ROCm's FlashAttention"
+    return LibraryCheck(
+        name=f"{title} (head dim {head_dim})",
+        kernel=kernel,
+        reference=functools.partial(_run_forms, _attend_reference),
+        shapes=[(sum(_LENGTHS), num_heads, head_dim) for num_heads in (4, 4, 2, 2)],
+        dtype=dtype,
+        has_gradients=False,  # they are among the outputs, since the version must still be active for them
+    )
+
+
+def _run_forms(attend: Callable[..., tuple[Tensor, Tensor]], grad: Tensor, *inputs: Tensor) -> list[Tensor]:
+    """Return output, log-sum-exp and gradients of each form of attention."""
+    leaves = [each.requires_grad_() for each in inputs]
+    results = []
+    for form in _FORMS:
+        out, lse = attend(*leaves, **form)
+        results += [out, lse, *torch.autograd.grad(out, leaves, grad)]
+    return results
+
+
+def _attend(*inputs: Tensor, is_packed: bool, is_causal: bool, window: int) -> tuple[Tensor, Tensor]:
+    bounds = None
+    longest = sum(_LENGTHS)
+    if is_packed:
+        bounds = inputs[0].new_tensor([0, *itertools.accumulate(_LENGTHS)], dtype=torch.int32)
+        longest = max(_LENGTHS)
+    parts = inputs if is_packed else [each[None] for each in inputs]
+    sides = {"window_size_left": window - 1, "window_size_right": 0} if window else {}
+    out, lse, *_ = torch.ops.aten._flash_attention_forward(
+        *parts, bounds, bounds, longest, longest, 0.0, is_causal, False, **sides
+    )
+    return (out, lse) if is_packed else (out[0], lse[0])
+
+
+def _attend_reference(
+    query: Tensor, *shared: Tensor, is_packed: bool, is_causal: bool, window: int
+) -> tuple[Tensor, Tensor]:
+    key, value = (each.repeat_interleave(query.shape[1] // each.shape[1], dim=1) for each in shared)
+    lengths = _LENGTHS if is_packed else [len(query)]
+    documents = torch.repeat_interleave(torch.tensor(lengths))
+    is_seen = documents[:, None] == documents
+    if is_causal:
+        is_seen = is_seen.tril()
+    if window:
+        is_seen = is_seen.triu(1 - window)
+    scores = torch.einsum("qhd,khd->hqk", query, key) * query.shape[2] ** -0.5
+    scores = scores.masked_fill(~is_seen, float("-inf"))
+    return torch.einsum("hqk,khd->qhd", functional.softmax(scores, dim=-1), value), scores.logsumexp(dim=-1)
