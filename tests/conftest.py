@@ -29,6 +29,9 @@ HOME = enter_empty_home()
 # a relative path that is missing would be tried on the Hub; the fixture hub allows its mock
 os.environ["HF_HUB_OFFLINE"] = "1"
 
+# transformers, the oracle of many tests, would give tensors of the CPU to the kernels of fla-core
+sys.modules["fla"] = None
+
 # a shell starts what it puts in the background with Ctrl-C ignored, and tests' programs would inherit that
 signal.signal(signal.SIGINT, signal.default_int_handler)
 

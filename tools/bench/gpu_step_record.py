@@ -11,6 +11,7 @@ from typing import Any
 from unittest import mock
 
 import torch
+from bench.gpu_step_fla import fla_work
 from null_cuda import device
 from torch import Tensor, distributed
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -155,6 +156,8 @@ def recording(facts: Mapping[str, Any]) -> Iterator[None]:
         module = self.fn.__module__.rpartition(".")[2]
         named = dict(zip(self.arg_names, arguments, strict=False)) | options
         work = _triton_work(module, self.fn.__name__, named, grid)
+        if self.fn.__module__.startswith("fla."):
+            work |= fla_work(self.fn.__name__, named)
         _emit(f"triton {module}.{self.fn.__name__}", work | {"launches": 1})
         run(self, *arguments, grid=grid, warmup=warmup, **options)
 

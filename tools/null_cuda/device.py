@@ -22,7 +22,17 @@ from triton.backends.compiler import GPUTarget
 from triton.runtime.autotuner import Autotuner
 from triton.runtime.jit import JITFunction
 
-__all__ = ["MAX_SHARED_BYTES", "STUB", "Counts", "allowed_configs", "check_launch", "counting", "trace", "triton_launches", "watch_attention"]
+__all__ = [
+    "MAX_SHARED_BYTES",
+    "STUB",
+    "Counts",
+    "allowed_configs",
+    "check_launch",
+    "counting",
+    "trace",
+    "triton_launches",
+    "watch_attention",
+]
 
 STUB = ctypes.CDLL("libcuda.so.1")
 triton_launches: collections.Counter[str] = collections.Counter()
@@ -132,7 +142,9 @@ def target_driver() -> Any:
     properties = {"max_shared_mem": MAX_SHARED_BYTES[str(target.arch)], "multiprocessor_count": 132}
     return types.SimpleNamespace(
         utils=types.SimpleNamespace(get_device_properties=lambda _: properties),
-        get_current_target=lambda: target, get_current_device=lambda: 0, get_current_stream=lambda _=0: 0
+        get_current_target=lambda: target,
+        get_current_device=lambda: 0,
+        get_current_stream=lambda _=0: 0,
     )
 
 

@@ -240,7 +240,9 @@ def _layer_cases() -> dict[str, KernelCase]:
             _grouped, grouped_mm.grouped_mm, grouped_mm.grouped_mm_reference, [rows, (4, 96, _WIDTH)]
         ),
         "SSD scan": _both(_scanned, _own_scan, ssd.ssd_reference, scan),
-        "causal convolution": _both(_convolved, causal_convolution, causal_convolution_reference, [(1, *rows), (_WIDTH, 1, 4), weight]),
+        "causal convolution": _both(
+            _convolved, causal_convolution, causal_convolution_reference, [(1, *rows), (_WIDTH, 1, 4), weight]
+        ),
         "AdamW": _both(
             _updated, adamw.choose_update, lambda _: adamw.update_reference, [rows] * 4, has_gradients=False
         ),

@@ -184,7 +184,9 @@ class _Convolution(torch.autograd.Function):
         grad_total = torch.empty_like(x)
         grad_x = torch.empty_like(x)
         sums = x.new_empty(grid[0], weight.shape[2] + 1, len(weight), dtype=torch.float32)
-        _taps_kernel[grid](x, weight, bias, positions, grad_outputs[0].contiguous(), grad_total, sums, **sizes)
+        _taps_kernel[grid](
+            x, weight, bias, positions, grad_outputs[0].contiguous(), grad_total, sums, **sizes
+        )
         _inputs_kernel[grid](grad_total, weight, positions, grad_x, **sizes)
         summed = sums.sum(dim=0).to(weight.dtype)
         return grad_x, summed[:-1].T[:, None].contiguous(), None if bias is None else summed[-1], None

@@ -46,7 +46,9 @@ def choose_flash(query: Tensor) -> bool:
     if torch.is_inference_mode_enabled() and not attention.current_flash_attention_impl():
         return True  # a server's first request would wait for the compilation of backward passes
     for version in versions:
-        if version not in _failed and passes(_build_check(version, query.shape[-1], query.dtype), query.device):
+        if version not in _failed and passes(
+            _build_check(version, query.shape[-1], query.dtype), query.device
+        ):
             _activate(version)
             return True
         _failed.add(version)

@@ -27,7 +27,7 @@ from tokenmill.kernels.checks import LibraryCheck
 from tokenmill.kernels.fla_library import CHECK_LENGTH, check_resets, fla_ops, has_fla, use_fla, with_resets
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, use_triton
 
-__all__ = ["ssd", "ssd_checks", "ssd_decay", "ssd_reference"]
+__all__ = ["add_skip", "ssd", "ssd_checks", "ssd_decay", "ssd_reference"]
 
 CHUNK = SSD_CHUNK
 """Positions of a chunk: the work within chunks grows with it, that between them shrinks."""
@@ -93,7 +93,7 @@ def ssd_triton(
     x: Tensor, dt: Tensor, a: Tensor, b: Tensor, c: Tensor, initial_state: Tensor | None = None
 ) -> tuple[Tensor, Tensor]:
     """The scan over chunks by Triton's kernels; arguments as in ``ssd``."""
-    y, final = apply(_Scan, ssd_chunked, x, dt, a, b, c, _first_state(x, b, initial_state), None)
+    y, final = apply(_Scan, x, dt, a, b, c, _first_state(x, b, initial_state), None)
     return y, final
 
 
@@ -151,9 +151,10 @@ def ssd(
     if torch.compiler.is_compiling() and x.is_cuda and x.dtype == torch.bfloat16:
         y, final = torch.compiler.disable(ssd)(x, dt, a, b, c, initial_state, resets)  # type: ignore[no-untyped-call]  # torch's
         return y, final
+    if use_triton(x) and use_fla(_build_check(*x.shape[2:], b.shape[3]), x, b, c):
+        return ssd_fla(x, dt, a, b, c, initial_state, resets)
     if use_triton(x, b, c) and x.dtype == b.dtype == c.dtype:
-        scan = ssd_fla if use_fla(_build_check(*x.shape[2:], b.shape[3]), x, b, c) else ssd_chunked
-        y, final = apply(_Scan, scan, x, dt, a, b, c, _first_state(x, b, initial_state), resets)
+        y, final = apply(_Scan, x, dt, a, b, c, _first_state(x, b, initial_state), resets)
         return y, final
     return ssd_chunked(x, dt, a, b, c, initial_state, resets)
 
@@ -179,6 +180,30 @@ def _build_check(num_heads: int, head_dim: int, state_size: int) -> LibraryCheck
         reference=functools.partial(run, ssd_chunked),
         shapes=[*((1, CHECK_LENGTH, *each) for each in of_token), (1, num_heads, head_dim, state_size)],
     )
+
+
+def add_skip(y: Tensor, x: Tensor, d: Tensor) -> Tensor:
+    """Return y + d x for the scan's outputs and inputs [B, S, N, P], and d [N] of at least their precision."""
+    if not use_triton(y, x):
+        return y + (d[:, None] * x).to(y.dtype)
+    result: Tensor = apply(_Skip, y, x, d[:, None])
+    return result
+
+
+class _Skip(torch.autograd.Function):
+    """With ``out`` a GPU computes in the dtype of d, but stores no tensor of that dtype."""
+
+    @staticmethod
+    def forward(ctx: Any, y: Tensor, x: Tensor, d: Tensor) -> Tensor:
+        ctx.save_for_backward(x, d)
+        return torch.addcmul(y, x, d, out=torch.empty_like(y))
+
+    @staticmethod
+    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        x, d = ctx.saved_tensors
+        [grad] = grad_outputs
+        grad_d = (grad * x).sum(dim=(0, 1, 3), dtype=d.dtype)[:, None]
+        return grad, torch.mul(grad, d, out=torch.empty_like(x)), grad_d
 
 
 def ssd_decay(dt: Tensor, a: Tensor) -> Tensor:
@@ -337,22 +362,17 @@ def _forward(x: Tensor, dt: Tensor, a: Tensor, b: Tensor, c: Tensor, state: Tens
 
 
 class _Scan(torch.autograd.Function):
-    """A scan that keeps only its inputs and runs again in the backward pass.
-
-    ``ssd_fla`` would keep a copy of B and C for every head, and ``ssd_chunked`` all its intermediates.
-    The forward pass of the latter takes the Triton kernels above unless there are resets.
-    """
+    """The Triton scan, which keeps only its inputs; the backward pass, and resets, take the plain scan."""
 
     @staticmethod
-    def forward(ctx: Any, scan: Callable[..., tuple[Tensor, Tensor]], *inputs: Any) -> tuple[Tensor, Tensor]:
-        ctx.scan = scan
+    def forward(ctx: Any, *inputs: Any) -> tuple[Tensor, Tensor]:
         *tensors, ctx.resets = inputs
         ctx.save_for_backward(*tensors)
-        return _forward(*tensors) if scan is ssd_chunked and ctx.resets is None else scan(*inputs)
+        return _forward(*tensors) if ctx.resets is None else ssd_chunked(*inputs)
 
     @staticmethod
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
         leaves = [part.detach().requires_grad_() for part in ctx.saved_tensors]
         with torch.enable_grad():
-            outputs = ctx.scan(*leaves, ctx.resets)
-        return None, *torch.autograd.grad(outputs, leaves, grad_outputs), None
+            outputs = ssd_chunked(*[*leaves, ctx.resets])
+        return *torch.autograd.grad(outputs, leaves, grad_outputs), None

@@ -25,7 +25,7 @@ from torch.nn import functional
 
 from tokenmill.kernels.jit import use_triton
 from tokenmill.kernels.norm import rms_norm
-from tokenmill.kernels.ssd import ssd, ssd_decay, ssd_reference
+from tokenmill.kernels.ssd import add_skip, ssd, ssd_decay, ssd_reference
 from tokenmill.kernels.swiglu import swiglu
 from tokenmill.models.layers.mamba import EXACT_IN_MAMBA, MambaConfig
 from tokenmill.models.norms import norm_over_ranks
@@ -106,7 +106,7 @@ class Mamba(nn.Module):
         b_bsgd, c_bsgd = (split_heads(part, self._config.state_size) for part in (b_bsf, c_bsf))
         inputs = x_bsnp, dt_bsn, b_bsgd, c_bsgd
         y_bsnp = self._scan_cached(inputs, texts) if texts else self._scan(*inputs, positions)
-        y_bsnp = y_bsnp + (self.get_parameter("d")[:, None] * x_bsnp).to(y_bsnp.dtype)
+        y_bsnp = add_skip(y_bsnp, x_bsnp, self.get_parameter("d"))
         result: Tensor = self.output(self._gated_norm(y_bsnp.flatten(2), self.z(u_bsh), b_bsgd.shape[2]))
         return result
 

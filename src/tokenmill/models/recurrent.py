@@ -147,6 +147,8 @@ def _batches(sequences: CachedSequences, name: str) -> Iterator[tuple[int, list[
 
 def local_chunks(part: Tensor, layout: Layout) -> list[Tensor]:
     """Split [B, S, …] into this context parallel rank's contiguous chunks."""
+    if layout.cp.size == 1:  # the backward pass of a split would copy the gradient
+        return [part]
     return list(part.chunk(len(chunk_ids(layout)), dim=1))
 
 

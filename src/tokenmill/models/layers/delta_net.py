@@ -137,6 +137,8 @@ class DeltaNetConfig(RecurrentMixer):
         width = _rule_width(self, load.mesh)
         states = load.batch * heads * self.key_dim * width * exact
         whole = tokens * (config.hidden_size + 3 * channels) * short + 4 * tokens * heads * exact + states
+        if load.is_fused:  # the convolutions keep only their inputs, and fla-core each chunk's inverse
+            whole += tokens * ((heads * DELTA_CHUNK if short < exact else 0) - channels) * short
         if load.mesh.cp > 1:  # the wider values, the reads of the initial state, and the maps of all chunks
             whole += tokens * heads * self.key_dim * (short + exact)
             whole += 2 * load.mesh.cp * load.num_context_chunks * states
@@ -147,7 +149,14 @@ class DeltaNetConfig(RecurrentMixer):
         return SavedBytes(whole=whole, products=products) + gated
 
     def forward_work(self, config: ModelConfig, layer: int, load: LocalMicrobatch) -> tuple[float, float]:
-        """The rule is unfused, in float32, and runs again in the backward pass; not measured on a GPU."""
+        """Count the values that a pass moves; the rule's small matmuls count as the values of equal time.
+
+        On a GPU 16 bits are taken to use fla-core, with the factors of the step that tools/bench/gpu_step
+        traces. Otherwise the rule is unfused, in float32, and runs again in the backward pass.
+        """
+        if load.is_fused and load.short < load.exact:
+            rule = 0.45 * self.num_heads * self.key_dim * _rule_width(self, load.mesh)
+            return 0.0, load.tokens * (4.0 * self.num_channels + 6.0 * self.inner_size + rule) / load.mesh.tp
         return 0.0, load.tokens * 6.0 * rule_values(self, load.mesh) * load.exact / load.short
 
     def gradient_bytes(self, config: ModelConfig, load: LocalMicrobatch) -> int:

@@ -1,0 +1,129 @@
+"""Kernels of libraries: their checks pass, layers use them without a sync, and a failure ends their use."""
+
+import functools
+import importlib.machinery
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+from unittest import mock
+
+import torch
+from lib.program import new_row
+from null_cuda.cases import Rows, case
+from null_cuda.device import counting, triton_launches
+from torch import Tensor
+from torch.nn.attention import current_flash_attention_impl
+
+from tokenmill.kernels import checks, flash_versions, gated_delta, grouped_mm, ssd
+from tokenmill.kernels.attention import attention, packed_sequences
+from tokenmill.kernels.jit import triton_kernels
+from tokenmill.models.delta_net import GatedDeltaNet
+from tokenmill.models.layers.delta_net import DeltaNetConfig
+from tokenmill.models.layers.mamba import MambaConfig
+from tokenmill.models.mamba import Mamba
+from tokenmill.parallel.layout import Layout
+from tokenmill.training.recompute import block_runner
+
+__all__: list[str] = []
+
+GPU = torch.device("cuda", 0)
+_SCAN = "chunk_o.chunk_fwd_kernel_o"
+_LAYERS: dict[str, Callable[[], torch.nn.Module]] = {
+    "Gated DeltaNet": lambda: GatedDeltaNet(
+        32, DeltaNetConfig(num_heads=2, num_key_heads=1, key_dim=16, value_dim=16), 1e-5, Layout.alone()
+    ),
+    "Mamba-2": lambda: Mamba(32, MambaConfig(num_heads=2, head_dim=16, state_size=16), 1e-5, Layout.alone()),
+}
+
+
+def _build_passes(name: str) -> Callable[[], list[Tensor]]:
+    """Return a function for a layer's output and gradients, with documents and selective recomputation."""
+    torch.manual_seed(0)
+    layer: Any = _LAYERS[name]()
+    for key, parameter in layer.named_parameters():
+        values = 0.3 * torch.randn(parameter.shape) - (2 if key == "dt_bias" else 0)
+        parameter.data = values if key in layer.exact else values.bfloat16()
+    layer.to(GPU)
+    x, grad = (each.bfloat16().to(GPU) for each in torch.randn(2, 1, 100, 32))
+    block = functools.partial(layer, positions=(torch.arange(100)[None] % 70).to(GPU))
+    recomputed: Any = block_runner("selective")
+
+    def run() -> list[Tensor]:
+        output = recomputed(block, x.requires_grad_())
+        return [output.detach(), *torch.autograd.grad(output, [x, *layer.parameters()], grad)]
+
+    return run
+
+
+@case(mode="count")
+def recurrent_syncs() -> Rows:
+    """Both passes over documents, once the kernels are tuned."""
+    for name in _LAYERS:
+        run = _build_passes(name)
+        run()
+        before = triton_launches[_SCAN]
+        with counting() as counts:
+            run()
+        yield new_row(f"{name}, scans by fla-core", triton_launches[_SCAN] - before, "launches", at_least=2)
+        yield new_row(name, counts.syncs, "syncs", at_most=0)
+
+
+@case(mode="compute")
+def recurrent_values() -> Rows:
+    """Layers in bfloat16, whose first pass makes the check, against torch's operations."""
+    for name in _LAYERS:
+        run = _build_passes(name)
+        before = triton_launches[_SCAN]
+        actual = run()
+        yield new_row(f"{name}, scans by fla-core", triton_launches[_SCAN] - before, "launches", at_least=3)
+        with triton_kernels(is_on=False):
+            errors = [(a - b).float().norm() / b.float().norm() for a, b in zip(actual, run(), strict=True)]
+        yield new_row(
+            f"{name}, worst tensor", float(torch.stack(errors).max()), "of its norm", 4, at_most=0.3
+        )
+
+
+@case(mode="compute")
+def margins() -> Rows:
+    """Sound kernels are far within the tolerance of their checks."""
+    own_flash = replace(flash_versions._build_check(None, 64, torch.bfloat16), name="torch's FlashAttention")
+    scans = gated_delta._build_check((1, 32), (2, 32)), ssd._build_check(2, 16, 32)
+    for check in (own_flash, *grouped_mm.grouped_mm_checks(GPU), *scans):
+        yield new_row(
+            check.name, checks.measure_deviation(check, GPU), "deviation", 4, at_most=check.tolerance
+        )
+
+
+def _install_flash_4() -> mock.Mock:
+    """Put a module in FlashAttention-4's place that only allocates, and refuses wide heads."""
+
+    def forward(query: Tensor, *_: Tensor, **__: Any) -> tuple[Tensor, Tensor]:
+        if query.shape[-1] > 64:
+            raise NotImplementedError("this head dim")
+        return torch.empty_like(query), query.new_empty(query[..., 0].mT.shape, dtype=torch.float32)
+
+    module = mock.Mock(__spec__=importlib.machinery.ModuleSpec("flash_attn.cute", None))
+    module._flash_attn_fwd.side_effect = forward
+    module._flash_attn_bwd.side_effect = lambda *inputs, **_: tuple(map(torch.empty_like, inputs[:3]))
+    sys.modules.update(dict.fromkeys(("flash_attn.cute", "flash_attn.cute.interface"), module))
+    return module
+
+
+@case(mode="compute")
+def flash_choice() -> Rows:
+    """The choice alone, through torch's real registry; the stand-in supplies the values."""
+    module = _install_flash_4()
+    is_supported = torch.cuda.get_device_capability()[0] in (9, 10)
+    mask = packed_sequences((9, 11), device=GPU)
+    for when, head_dim, is_used in (
+        ("first", 64, is_supported),
+        ("failing", 128, False),
+        ("after", 64, False),
+    ):
+        query = torch.ones(1, 2, 20, head_dim, dtype=torch.bfloat16, device=GPU, requires_grad=True)
+        output = attention(query, query, query, mask)
+        module.reset_mock()
+        output.backward(output)
+        found = current_flash_attention_impl() == "FA4", module._flash_attn_bwd.called
+        yield new_row(f"{when}, head dim {head_dim}", found.count(not is_used), "errors", at_most=0)
