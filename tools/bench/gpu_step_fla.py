@@ -47,6 +47,7 @@ def fla_work(name: str, named: Mapping[str, Any]) -> dict[str, Any]:
     if name not in _MATMULS:
         raise KeyError(f"fla-core's kernel {name} has no price; count its matmuls in {__file__}")
     matmuls = _MATMULS[name]
+    num_rows = named["g"].numel()  # tokens times heads
     chunk = named["BT"]
     key_dim = named["K"]
     value_dim = named.get("V", key_dim)
@@ -54,9 +55,7 @@ def fla_work(name: str, named: Mapping[str, Any]) -> dict[str, Any]:
     within_chunk = chunk * (matmuls.llk * key_dim + matmuls.llv * value_dim + matmuls.lll * chunk)
     return {
         "kind": "triton",
-        "flops": 2
-        * named["g"].numel()
-        * (with_state + within_chunk),  # g has a value for each token and head
+        "flops": 2 * num_rows * (with_state + within_chunk),
         "head": min(key_dim, value_dim),
         "keys": chunk,
         "turns": math.ceil(named["T"] / chunk) if matmuls.is_serial else 0,

@@ -227,7 +227,7 @@ def fla() -> Rows:
 
 @case(mode="count")
 def rocm() -> Rows:
-    """Our kernels in bfloat16 by Triton's backend for AMD, for an MI300 whatever the stand-in's architecture."""
+    """Our kernels in bfloat16 by Triton's backend for AMD, for an MI300 on every architecture."""
     triton.runtime.driver.active.get_current_target = lambda: GPUTarget("hip", "gfx942", 64)
     torch.version.hip = "7.0"
     return _fit(torch.bfloat16, _MAX_SHARED_AMD_BYTES)

@@ -26,7 +26,7 @@ _MAX_GRID = 65_535
 
 
 def has_flash(inputs: Triple, mask: Mask) -> bool:
-    """Whether FlashAttention takes these queries, keys and values under a mask; it also chooses its version."""
+    """Return whether FlashAttention takes these inputs under a mask, and choose its version."""
     query = inputs[0]
     if not query.is_cuda or not (mask is None or isinstance(mask, SlidingWindow | PackedSequences)):
         return False

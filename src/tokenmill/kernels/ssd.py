@@ -183,7 +183,7 @@ def _build_check(num_heads: int, head_dim: int, state_size: int) -> LibraryCheck
 
 
 def add_skip(y: Tensor, x: Tensor, d: Tensor) -> Tensor:
-    """Return y + d x for the scan's outputs and inputs [B, S, N, P], and d [N] of at least their precision."""
+    """Return y + d x for the scan's outputs and inputs [B, S, N, P], and d [N], which may be wider."""
     if not use_triton(y, x):
         return y + (d[:, None] * x).to(y.dtype)
     result: Tensor = apply(_Skip, y, x, d[:, None])
