@@ -42,9 +42,10 @@ from tokenmill.kernels.attention import (
     soft_capped_backward,
 )
 from tokenmill.kernels.attention_merge import merge_attention
+from tokenmill.kernels.convolution import causal_convolution_reference, causal_convolution_triton
 from tokenmill.kernels.cross_entropy import IGNORED, VocabularyRows, chunk_reference, chunk_triton
 from tokenmill.kernels.flash import flash_backward, flash_forward
-from tokenmill.kernels.grouped_mm import grouped_mm_reference, grouped_mm_triton
+from tokenmill.kernels.grouped_mm import _zero_idle_kernel, grouped_mm_reference, grouped_mm_triton
 from tokenmill.kernels.matmuls.fp8 import E4M3, E5M2, Quantized, quantize_reference, quantize_triton
 from tokenmill.kernels.norm import (
     add_rms_norm_reference,
@@ -352,6 +353,38 @@ def ssd(compare: Comparison) -> None:
     compare.gradients("", [x, dt, a, b, c, state], ssd_triton, ssd_chunked)
 
 
+def convolution(compare: Comparison) -> None:
+    """A tile spans two sequences; then with a bias, earlier inputs, and documents shorter than the taps."""
+    inputs = [compare.draw(2, 41, 70), compare.draw(70, 1, 4), compare.draw(70), compare.draw(2, 3, 70)]
+    positions = torch.tensor([[2, 3, 4, 0, 0, 1, *range(35)], [*range(7, 29), *range(19)]])
+
+    def whole(function: Function) -> Function:
+        return lambda x, weight: function(x, weight, None, None, None)
+
+    def masked(function: Function) -> Function:
+        return lambda *parts: function(*parts, positions.to(parts[0].device))
+
+    compare.without_bfloat16()
+    versions = causal_convolution_triton, causal_convolution_reference
+    compare.gradients("whole", inputs[:2], *map(whole, versions))
+    compare.gradients("documents", inputs, *map(masked, versions))
+
+
+def idle_experts(compare: Comparison) -> None:
+    """The gradient of an expert without tokens becomes zero, whatever it was."""
+    ends = torch.tensor([0, 3, 3, 4], dtype=torch.int32)
+
+    def zeroed(grad: Tensor) -> Tensor:
+        grad = grad.clone()
+        grad[::2] = float("nan")
+        _zero_idle_kernel[(4, 2)](grad, ends.to(grad.device), grad.shape[1], BLOCK=16)
+        return grad
+
+    compare.values(
+        "", [compare.draw(4, 70)], zeroed, lambda grad: grad * grad.new_tensor([[0], [1], [0], [1]])
+    )
+
+
 def adamw(compare: Comparison) -> None:
     """Three steps over tensors of several blocks, of one number and of none."""
     sizes = [5000, 1, 0, 2048]
@@ -469,6 +502,8 @@ CASES: dict[str, Callable[[Comparison], None]] = {
     "packed_products": packed_products,
     "packed_matmuls": packed_matmuls,
     "ssd": ssd,
+    "convolution": convolution,
+    "idle_experts": idle_experts,
     "adamw": adamw,
     "attention_causal": attention_causal,
     "attention_documents": attention_documents,

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+sys.modules["fla"] = None  # type: ignore[assignment]  # transformers would use its GPU kernels on a CPU
 np, torch, transformers, safetensors = map(
     import_module, ("numpy", "torch", "transformers", "safetensors.torch")
 )

@@ -1,11 +1,38 @@
-"""Makes Triton's interpreter faster, with the same results."""
+"""Makes Triton's interpreter faster, with the same results, and lets it run the kernels of fla-core."""
 
 import dataclasses
+from collections.abc import Iterator
 from typing import Any
 
+import triton.language as tl
 from triton.runtime import interpreter
+from triton.runtime.autotuner import Autotuner
 
-__all__ = ["speed_up"]
+__all__ = ["allow_libraries", "speed_up"]
+
+
+class _Index(int):
+    """The index of a loop, which in a compiled kernel is a tensor."""
+
+    def to(self, dtype: Any) -> Any:
+        return tl.full((), int(self), dtype)
+
+
+def _indices(*bounds: Any) -> Iterator[_Index]:
+    return map(_Index, range(*bounds))
+
+
+def allow_libraries() -> None:
+    """Let an autotuner take its first config without timing any, and fla-core convert its loop indices."""
+    prune = Autotuner.prune_configs
+
+    def run(self: Any, *arguments: Any, **options: Any) -> None:
+        if self.base_fn.__module__.startswith("fla."):
+            self.base_fn.__globals__["range"] = _indices
+        self.nargs = dict(zip(self.arg_names, arguments, strict=False))
+        self.fn.run(*arguments, **options, **prune(self, options)[0].all_kwargs())
+
+    Autotuner.run = run
 
 
 def speed_up() -> None:

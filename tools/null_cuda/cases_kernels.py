@@ -11,15 +11,30 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import triton
 from lib.program import new_row
 from null_cuda.cases import Rows, case
+from null_cuda.device import MAX_SHARED_BYTES, allowed_configs
 from torch import Tensor
+from triton.backends.compiler import GPUTarget
 from triton.runtime.autotuner import Autotuner
 from triton.runtime.jit import JITFunction
 
 from tokenmill.inference.generation.paged_cache import PagedSpan
 from tokenmill.inference.gpu.attention import PassIndices
-from tokenmill.kernels import adamw, attention, cross_entropy, flash, grouped_mm, norm, rope, ssd, swiglu
+from tokenmill.kernels import (
+    adamw,
+    attention,
+    convolution,
+    cross_entropy,
+    flash,
+    gated_delta,
+    grouped_mm,
+    norm,
+    rope,
+    ssd,
+    swiglu,
+)
 from tokenmill.kernels.attention_merge import merge_attention
 from tokenmill.kernels.matmuls import fp8
 from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpacked_triton
@@ -28,12 +43,11 @@ from tokenmill.models.presets import PRESETS
 
 __all__: list[str] = []
 
-MAX_SHARED_BYTES = {"80": 166_912, "86": 101_376, "89": 101_376, "90": 232_448, "100": 232_448}
-"""Of a thread block: CUDA C++ Programming Guide, technical specifications per compute capability."""
+_MAX_SHARED_AMD_BYTES = 65_536
 _compile = JITFunction.run  # before the stand-in replaces it
 
 
-def _shared_bytes(launch: Callable[[], None]) -> dict[str, int]:
+def _shared_bytes(launch: Callable[[], None], limit: int) -> dict[str, int]:
     """Kernel -> most shared memory of its launches; of a tuned one, with its first blocks that fit."""
     found: dict[str, int] = {}
 
@@ -48,10 +62,9 @@ def _shared_bytes(launch: Callable[[], None]) -> dict[str, int]:
         record(self, needed(self, arguments, options))
 
     def tune(self: Any, *arguments: Any, **options: Any) -> None:
-        named = dict(zip(self.arg_names, arguments, strict=False))
-        for config in self.early_config_prune(self.configs, named, **options):
+        for config in allowed_configs(self, arguments, options):
             num_bytes = needed(self.fn, arguments, options | config.all_kwargs())
-            if num_bytes <= MAX_SHARED_BYTES[os.environ["NULL_GPU_ARCH"]]:
+            if num_bytes <= limit:
                 break  # the autotuner passes over blocks that do not fit
         record(self.fn, num_bytes)
 
@@ -107,13 +120,18 @@ class Sizes:
         ends = torch.linspace(10, 128, number).int()
         inputs, weight = self.draw(128, inner), self.draw(number, width, inner)
         both_ways(lambda x, w: grouped_mm.grouped_mm_triton(x, w, ends), inputs, weight)
+        grouped_mm._zero_idle_kernel[(number, 1)](weight, ends, width * inner, BLOCK=grouped_mm._ZERO_BLOCK)
 
     def scan(self, head_dim: int, state_size: int) -> None:
-        """The scan of Mamba-2."""
+        """The scan of Mamba-2, and its convolution with and without bias and documents."""
         rates = torch.rand(1, 128, 4), -torch.rand(4)
         keys = self.draw(1, 128, 1, state_size)
         with torch.no_grad():
             ssd.ssd_triton(self.draw(1, 128, 4, head_dim), *rates, keys, keys)
+        inputs = self.draw(1, 128, 256), self.draw(256, 1, 4)
+        for bias, positions in ((None, None), (self.draw(256), torch.arange(128)[None])):
+            options = {"bias": bias, "before": None, "positions": positions}
+            both_ways(functools.partial(convolution.causal_convolution_triton, **options), *inputs)
 
     def packed(self) -> None:
         """Products with weights of few bits."""
@@ -171,8 +189,9 @@ def _all_kernels(dtype: torch.dtype) -> None:
     update()
 
 
-def _fit(dtype: torch.dtype) -> Rows:
-    found = _shared_bytes(functools.partial(_all_kernels, dtype))
+def _fit(dtype: torch.dtype, limit: int = 0) -> Rows:
+    limit = limit or MAX_SHARED_BYTES[os.environ["NULL_GPU_ARCH"]]
+    found = _shared_bytes(functools.partial(_all_kernels, dtype), limit)
     kernels = {
         f"{path.stem}.{name}"
         for path in Path(flash.__file__).parent.glob("*.py")
@@ -180,9 +199,38 @@ def _fit(dtype: torch.dtype) -> Rows:
     }
     missing = sorted(kernels - found.keys())
     yield new_row(f"of {len(kernels)} kernels, not compiled: {missing}", len(missing), "kernels", at_most=0)
-    limit, largest = MAX_SHARED_BYTES[os.environ["NULL_GPU_ARCH"]], max(found, key=found.__getitem__)
+    yield from _memory_rows(found, limit)
+
+
+def _memory_rows(found: dict[str, int], limit: int) -> Rows:
+    largest = max(found, key=found.__getitem__)
     for name in sorted(name for name in found if name == largest or found[name] > limit):
         yield new_row(f"shared memory of {name}", found[name], "bytes", at_most=limit)
+
+
+@case(mode="count")
+def fla() -> Rows:
+    """The kernels of fla-core, as the doctor's checks launch them."""
+    gpu = torch.device("cuda", 0)
+
+    def launch() -> None:
+        for check in (*gated_delta.gated_delta_checks(gpu), *ssd.ssd_checks(gpu)):
+            both_ways(
+                check.kernel, *(torch.empty(each, dtype=check.dtype, device=gpu) for each in check.shapes)
+            )
+
+    limit = MAX_SHARED_BYTES[os.environ["NULL_GPU_ARCH"]]
+    found = _shared_bytes(launch, limit)
+    yield new_row("compiled", len(found), "kernels", at_least=12)
+    yield from _memory_rows(found, limit)
+
+
+@case(mode="count")
+def rocm() -> Rows:
+    """Our kernels in bfloat16 by Triton's backend for AMD, for an MI300 on every architecture."""
+    triton.runtime.driver.active.get_current_target = lambda: GPUTarget("hip", "gfx942", 64)
+    torch.version.hip = "7.0"
+    return _fit(torch.bfloat16, _MAX_SHARED_AMD_BYTES)
 
 
 for _dtype in ("bfloat16", "float32"):

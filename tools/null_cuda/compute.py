@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from lib.triton_interpreter import speed_up
+from lib.triton_interpreter import allow_libraries, speed_up
 from null_cuda.device import STUB, check_launch
 from null_cuda.fused_attention import FUSED
 from torch import Tensor, distributed
@@ -200,6 +200,7 @@ _gloo_for_nccl = _GlooForNccl()
 
 def _interpret_triton() -> None:
     speed_up()
+    allow_libraries()
     run = interpreter.GridExecutor.__call__
 
     def launch(self: Any, *arguments: Any, **options: Any) -> None:

@@ -1,6 +1,9 @@
 """GPUs of the tasks of one machine, and the device in the first line of a log."""
 
 import logging
+import shutil
+import subprocess
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 
 import pytest
@@ -121,3 +124,20 @@ def test_a_rank_of_srun_without_a_gpu_on_its_node_takes_no_shards(
         has_gpu = mpi_rank._take_gpus(Launch(token="t", folder=folder, num_tasks=3))
         taken.append(has_gpu and variable("CUDA_VISIBLE_DEVICES"))
     assert taken == ["2", "3", False]
+
+
+@pytest.mark.skipif(not shutil.which("gcc"), reason="needs gcc")
+def test_amd_gpus_count_only_with_a_torch_for_rocm(tmp_path, monkeypatch) -> None:
+    (tmp_path / "lib").mkdir()
+    source = b"int hipGetDeviceCount(int *count) { *count = 3; return 0; }"
+    command = ["gcc", "-shared", "-fPIC", "-xc", "-", "-o", tmp_path / "lib/libamdhip64.so"]
+    subprocess.run(command, input=source, check=True)
+    spec = ModuleSpec("torch", None, origin=str(tmp_path / "__init__.py"))
+    monkeypatch.setattr(gpus.importlib.util, "find_spec", lambda _: spec)
+    assert not gpus._find_hip()
+    (tmp_path / "lib/libtorch_hip.so").touch()
+    assert gpus._count_gpus.__wrapped__() == 3
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
+    monkeypatch.setenv("HIP_VISIBLE_DEVICES", "1,2")
+    with pytest.raises(SubmissionError, match="export CUDA_VISIBLE_DEVICES=1,2; unset HIP_VISIBLE_DEVICES"):
+        gpus.GpuPool().room(job("a", tmp_path, tasks=2, gpus=1), 2)

@@ -146,8 +146,13 @@ class MambaConfig(RecurrentMixer):
         outer = tokens * (hidden + 8 * inner + 4 * shared) * short + tokens * heads * exact
         state = load.batch * heads * self.head_dim * self.state_size * exact
         if load.is_fused:
-            inside = tokens * (inner + 2 * shared) * short + tokens * heads * exact + state
-            return SavedBytes(whole=outer + inside, products=products)
+            # x before and after its convolution, y, z, and the gated values before and after their norm
+            values = hidden + (6 if self.num_groups == tp else 7) * inner + 4 * shared
+            if self.num_groups < tp:  # the norm over ranks keeps its inputs in float32
+                values += inner * (exact - short) // short
+            if short < exact:  # fla-core keeps Δ x, and B and C for every head
+                values += inner + 2 * heads * self.state_size - 2 * shared
+            return SavedBytes(whole=tokens * (values * short + 3 * heads * exact) + state, products=products)
         parts = load.num_context_chunks
         chunks = parts * -(-load.length // parts // CHUNK)
         padded = load.batch * chunks * CHUNK
@@ -157,8 +162,16 @@ class MambaConfig(RecurrentMixer):
         return SavedBytes(whole=outer + inside + tokens * inner * exact, products=products + results)
 
     def forward_work(self, config: ModelConfig, layer: int, load: LocalMicrobatch) -> tuple[float, float]:
-        """The scan moves a 64 x 64 float32 product per head, and 20 times its inner width."""
-        return 0.0, load.tokens * (20.0 * self.inner_size + 4 * 64 * self.num_heads) / load.mesh.tp
+        """Count the values that a pass moves; the scan's small matmuls count as the values of equal time.
+
+        The factors are those of the step that tools/bench/gpu_step traces; 16 bits are taken to use fla-core.
+        """
+        if not load.is_fused:
+            return 0.0, load.tokens * (20.0 * self.inner_size + 4 * 64 * self.num_heads) / load.mesh.tp
+        of_head = 20.0 * self.head_dim + 0.3 * self.head_dim * self.state_size
+        return 0.0, load.tokens * self.num_heads * of_head * (
+            1 if load.short < load.exact else 2
+        ) / load.mesh.tp
 
     def inference_width(self, config: ModelConfig, value_bytes: int) -> int:
         """Count the values per token that the scan holds."""
