@@ -25,6 +25,8 @@ PLOTS = {
     "tool_calls": "Tool calls of an answer",
     "sampling_rounds": "Batches that dynamic sampling drew",
     "clipped": "Share of clipped tokens",
+    "sampler_mismatch": "Difference between the log-probabilities of sampler and trainer, nats a token",
+    "capped_weights": "Share of tokens whose importance weight is truncated",
     "value_loss": "Loss of the value model",
 }
 """Metric -> title."""

@@ -2,6 +2,7 @@
 
 import base64
 import ipaddress
+import socket
 from dataclasses import dataclass, field
 from email.message import Message
 from http.client import HTTPConnection, HTTPSConnection
@@ -67,8 +68,23 @@ def _find_proxy(target: SplitResult) -> _Proxy | None:
     )
 
 
+class _UnixConnection(HTTPConnection):
+    """HTTP over a Unix socket."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__("localhost")
+        self._path = path
+
+    def connect(self) -> None:
+        self.sock = socket.socket(socket.AF_UNIX)
+        self.sock.settimeout(_CONNECT_SECONDS)
+        self.sock.connect(self._path)
+
+
 class ConnectionPool:
     """Keep-alive connection pool for one URL; uses the environment's proxy, except for loopback.
+
+    With ``socket_path`` the requests for a URL of localhost go to that Unix socket.
 
     Attributes:
         secrets: the proxy's password in the forms that messages must not show.
@@ -77,7 +93,8 @@ class ConnectionPool:
         ConfigError: the proxy's address is invalid.
     """
 
-    def __init__(self, url: str, key: str, timeout_seconds: float) -> None:
+    def __init__(self, url: str, key: str, timeout_seconds: float, *, socket_path: str = "") -> None:
+        self._socket_path = socket_path
         self._parts = urlsplit(url)
         self._timeout_seconds = timeout_seconds
         self._headers = {"Content-Type": "application/json", "User-Agent": "tokenmill"}
@@ -132,6 +149,8 @@ class ConnectionPool:
         return response.status, response.headers, response.read()
 
     def _new(self) -> HTTPConnection:
+        if self._socket_path:
+            return _UnixConnection(self._socket_path)
         host = self._parts.hostname or ""
         is_https = self._parts.scheme == "https"
         if self._proxy is None:

@@ -33,6 +33,7 @@ from tokenmill.recipes.overrides import (
     refuse_unused_minutes,
 )
 from tokenmill.recipes.references import resolve_input_references, resolve_job_references
+from tokenmill.recipes.samplers import add_sampler_jobs
 from tokenmill.recipes.sweep.gathering import without_stars
 from tokenmill.recipes.sweep.members import load_sweep
 from tokenmill.recipes.sweep.section import overrides_of_mapping, read_section
@@ -110,9 +111,10 @@ def _fetch_named_benchmarks(draft: RecipeDraft) -> RecipeDraft:
 
 
 PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
-    # First, so that all later passes treat the jobs that it adds like those of the file.
+    # First, so that all later passes treat the jobs that these two add like those of the file.
     _add_benchmark_jobs,
-    # Right after it: from here on the draft has every value that the user wrote.
+    add_sampler_jobs,
+    # Right after them: from here on the draft has every value that the user wrote.
     apply_pending_overrides,
     # Before the budget, which counts the parameters of models.
     complete_custom_layers,

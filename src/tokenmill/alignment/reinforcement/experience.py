@@ -2,11 +2,12 @@
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
+from tokenmill.alignment.examples import Example
 from tokenmill.alignment.model import Terms
 from tokenmill.alignment.reinforcement import policy_gradients as formulas
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
@@ -20,11 +21,13 @@ class Experience:
 
     reward: float
     old: Tensor
-    """Log-probabilities under the policy that sampled it."""
+    """Log-probabilities under the policy that sampled it; with ``weights``, under the trainer's."""
     reference: Tensor
     """The same under the reference, or the teacher."""
     values: Tensor
     """Of the value model before its update; zeros if there is none."""
+    weights: Tensor | None = None
+    """Importance weights, if the sampler's distribution was not ``old``."""
 
     @property
     def kl(self) -> Tensor:
@@ -39,6 +42,22 @@ class Experience:
         """Advantages over the values."""
         lam = config.gae_lambda if config.method == "ppo" else 1.0
         return formulas.generalised_advantages(self.rewards(config.beta), self.values, config.gamma, lam)
+
+
+def correct_mismatch(
+    batch: Sequence[Experience], examples: Sequence[Example], cap: float
+) -> tuple[list[Experience], dict[str, float]]:
+    """Return the batch with importance weights against the log-probabilities of its sampler, and metrics."""
+    answers = [answer for example in examples for answer in example.answers]
+    old_t = torch.cat([each.old for each in batch])
+    sampler_t = old_t.new_tensor([logprob for answer in answers for logprob in answer.logprobs])
+    weights_t = formulas.importance_weights(old_t, sampler_t, cap)
+    metrics = {
+        "sampler_mismatch": float((old_t - sampler_t).abs().mean()),
+        "capped_weights": float((weights_t >= cap).float().mean()),
+    }
+    weights = torch.split(weights_t, [len(each.old) for each in batch])
+    return [replace(each, weights=own) for each, own in zip(batch, weights, strict=True)], metrics
 
 
 def advantages_of(
@@ -68,6 +87,8 @@ def policy_loss(
     clips = (math.inf, None) if config.method == "vanilla_pg" else (config.clip, config.clip_high)
 
     def loss(number: int, logprobs: Tensor) -> Terms:
+        if (weights := batch[number].weights) is not None:
+            logprobs = formulas.with_weighted_gradient(logprobs, _sent(weights, logprobs))
         log_ratio, advantage = (
             logprobs - _sent(batch[number].old, logprobs),
             _sent(advantages[number], logprobs),

@@ -21,7 +21,13 @@ from tokenmill.alignment.examples import Example
 from tokenmill.alignment.loop import train
 from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
-from tokenmill.alignment.reinforcement.experience import Experience, advantages_of, policy_loss, value_loss
+from tokenmill.alignment.reinforcement.experience import (
+    Experience,
+    advantages_of,
+    correct_mismatch,
+    policy_loss,
+    value_loss,
+)
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 from tokenmill.alignment.reinforcement.rewards import Rewards, RewardSample, samples_of
 from tokenmill.alignment.reinforcement.rollouts import RolloutQueue
@@ -105,6 +111,11 @@ class OnPolicy:
         with task.doing("scoring", f"step {step}"):
             samples = samples_of(examples, self._session.tokenizer)
             batch = self._experience(examples, rewards_pk, is_stale=metrics["staleness"] > 0)
+            if config.rollouts.sampler == "vllm":
+                batch, found = correct_mismatch(batch, examples, config.rollouts.max_importance_weight)
+                metrics |= found
+                if not metrics["staleness"]:
+                    self._check_mismatch(found["sampler_mismatch"], step)
             metrics |= self._describe(samples, batch, step)
         with task.doing("learning", f"step {step}"):
             earlier = self.state["mean_return"]
@@ -217,6 +228,18 @@ class OnPolicy:
             )
         return bool(is_equal.all())
 
+    def _check_mismatch(self, mismatch: float, step: int) -> None:
+        """Raise TrainingError if the sampler, with the trainer's own weights, is far from the trainer."""
+        limit = self._config.rollouts.max_mismatch
+        if not mismatch <= limit:
+            raise TrainingError(
+                "vLLM and the trainer compute different probabilities from the same weights",
+                where=f"step {step}",
+                expected=f"a difference of at most rollouts.max_mismatch = {limit:g} nats a token",
+                got=f"{mismatch:.3g}",
+                fix="run vLLM without quantization, or --set jobs.JOB.config.rollouts.sampler=engine",
+            )
+
     def _unmasked(self, samples: Sequence[RewardSample], step: int) -> list[bool]:
         """For each answer whether it carries loss; raises TrainingError if none has in the first steps."""
         config = self._config
@@ -237,9 +260,9 @@ class OnPolicy:
     def _experience(
         self, examples: Sequence[Example], rewards_pk: Tensor, *, is_stale: bool
     ) -> list[Experience]:
-        if (
-            self._session.options.dtype == "bfloat16" and not is_stale
-        ):  # decoding rounds otherwise than training
+        # Decoding rounds otherwise than training. The log-probabilities of vLLM only give importance weights.
+        is_rounded = self._session.options.dtype == "bfloat16" and not is_stale
+        if is_rounded or self._config.rollouts.sampler == "vllm":
             old = self._policy.outputs(examples)
         else:
             old = [rewards_pk.new_tensor(answer.logprobs) for each in examples for answer in each.answers]

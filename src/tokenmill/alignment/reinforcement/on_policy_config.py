@@ -19,6 +19,7 @@ from tokenmill.alignment.reinforcement.rewards import (
 from tokenmill.alignment.reinforcement.sampling import can_sample, check_sampling
 from tokenmill.errors import ConfigError
 from tokenmill.executors.ports import Ports
+from tokenmill.inference.vllm_config import MIN_TEMPERATURE
 from tokenmill.values import added, changed, check_range
 
 __all__ = ["OnPolicyConfig", "RolloutOptions"]
@@ -29,15 +30,37 @@ class RolloutOptions:
     """Sampling by an array job beside the trainer, see ``rollouts``."""
 
     num_parts: int = 0
-    """Parts into which a step's prompts are divided for its tasks; 0: the ranks that train also sample."""
+    """Parts into which a step's prompts are divided for its tasks; 0: the ranks that train also sample,
+    or with vLLM there is one part."""
     max_staleness: int = 1
     """Steps by which the policy that samples is behind; 0: trainer and array take turns."""
     timeout_seconds: float = 3600.0
     """Longest wait of trainer and array for each other."""
+    sampler: Literal["engine", "vllm"] = added("engine")
+    """tokenmill's engine, or a vLLM server in each task of the array, which a recipe then gets by itself."""
+    max_importance_weight: float = added(2.0)
+    """With vLLM a token's gradient is weighted by its probability under the trainer over that under the
+    sampler, truncated at this value."""
+    max_mismatch: float = added(0.5)
+    """Mean difference of vLLM's and the trainer's log-probabilities, in nats a token, above which a step
+    that is not stale ends the training with an error."""
 
     def __post_init__(self) -> None:
         check_range(self, "timeout_seconds", above=0, finite=True)
         check_range(self, "num_parts", "max_staleness", at_least=0, finite=True)
+        check_range(self, "max_importance_weight", at_least=1, finite=True)
+        check_range(self, "max_mismatch", above=0, finite=True)
+        if self.sampler == "vllm" and not self.num_parts:
+            object.__setattr__(self, "num_parts", 1)
+        for name in ("max_importance_weight", "max_mismatch"):
+            if self.sampler != "vllm" and getattr(self, name) != getattr(RolloutOptions, name):
+                raise ConfigError(
+                    "an option that has no effect with this sampler",
+                    where=name,
+                    expected="sampler vllm",
+                    got=self.sampler,
+                    fix="leave it out",
+                )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,11 +136,35 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
                 got=str(self.batch_size),
             )
         if not self.rollouts.num_parts:
-            check_sampling(self.parallel, "let an array sample: --set jobs.JOB.config.rollouts.num_parts=8")
+            check_sampling(
+                self.parallel,
+                "let an array sample: --set jobs.JOB.config.rollouts.num_parts=8; "
+                "or vLLM: --set jobs.JOB.config.rollouts.sampler=vllm",
+            )
+        if self.rollouts.sampler == "vllm":
+            self._check_vllm()
         if self.method != "distill":
             check_rewards(self.rewards, self.environment)
         if self.dynamic_sampling:
             self._check_dynamic_sampling()
+
+    def _check_vllm(self) -> None:
+        if self.dtype == "float64":
+            raise ConfigError(
+                "vLLM cannot sample in this dtype",
+                where="dtype",
+                expected="bfloat16 or float32",
+                got=self.dtype,
+                fix="--set jobs.JOB.config.dtype=auto",
+            )
+        if self.temperature < MIN_TEMPERATURE:
+            raise ConfigError(
+                "vLLM cannot sample at so low a temperature",
+                where="temperature",
+                expected=f"at least {MIN_TEMPERATURE}",
+                got=f"{self.temperature:g}",
+                fix=f"--set jobs.JOB.config.temperature={MIN_TEMPERATURE}",
+            )
 
     def _check_dynamic_sampling(self) -> None:
         if self.num_samples < 2 or self.method == "distill":
@@ -131,8 +178,8 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
             raise ConfigError(
                 "an array samples ahead of the rewards, so it cannot refill a step",
                 where="dynamic_sampling",
-                expected="rollouts.num_parts 0",
-                got=str(self.rollouts.num_parts),
+                expected="rollouts.num_parts 0 and rollouts.sampler engine",
+                got=f"{self.rollouts.num_parts} and {self.rollouts.sampler}",
                 fix="--set jobs.JOB.config.dynamic_sampling=false",
             )
 
@@ -145,6 +192,11 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     def has_values(self) -> bool:
         """True if a value model learns beside the policy."""
         return self.method in ("ppo", "vanilla_pg")
+
+    @property
+    def max_answer_tokens(self) -> int:
+        """Most tokens that sampling adds to a stored prompt, those of an environment included."""
+        return self.max_new_tokens + max_added_tokens(self.environment)
 
     def reference_input(self, inputs: Collection[str]) -> str | None:
         """Input with the reference or the teacher, of a job with these inputs; None: none is held."""
@@ -179,7 +231,7 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
             num_learnt=num_prompts // self.num_minibatches,
             num_scored=max(num_prompts, self.heldout_examples if scores_heldout else 0),
             num_answers=self.num_samples,
-            max_new_tokens=self.max_new_tokens + max_added_tokens(self.environment),
+            max_new_tokens=self.max_answer_tokens,
             sampled=tuple(sampled),
             offloads=(False, True) if self.offload == "auto" else (self.offload,),
         )

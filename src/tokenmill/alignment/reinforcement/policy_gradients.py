@@ -104,6 +104,21 @@ def clipped_surrogate(
     return torch.maximum(plain, bounded), bounded > plain
 
 
+def importance_weights(trainer_t: Tensor, sampler_t: Tensor, cap: float) -> Tensor:
+    """Truncated importance sampling: min(π / μ, cap) for tokens that μ has sampled in the place of π."""
+    return (trainer_t - sampler_t).exp().clamp(max=cap)
+
+
+def with_weighted_gradient(logprobs_t: Tensor, weights_t: Tensor) -> Tensor:
+    """Return the same values, through which the gradient of each token is multiplied by its weight.
+
+    For a loss of tokens this equals weighting its terms. It also serves a loss of whole answers, where the
+    product of thousands of weights would be near 0 for almost every answer.
+    """
+    fixed_t = logprobs_t.detach()
+    return fixed_t + weights_t * (logprobs_t - fixed_t)
+
+
 def value_loss(values_t: Tensor, old_t: Tensor, returns_t: Tensor, clip: float) -> Tensor:
     """½ (V - return)², or the same of a V within ±clip of the old one if that is more."""
     near_t = old_t + (values_t - old_t).clamp(-clip, clip)

@@ -7,45 +7,61 @@
       end.json                  the trainer is done, or has failed
 
 Step s learns from the policy after step s - 1 - max_staleness, not from whichever is newest. So the result
-does not depend on how fast the tasks are, on their number, or on which of them die.
+does not depend on how fast the tasks are, on their number, or on which of them die. That holds to the bit
+for the engine; the rounding of vLLM depends on the batches that it happens to form.
 """
 
 import contextlib
+import functools
 import math
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Self
 
 from tokenmill import checkpoint, storage, values
 from tokenmill.alignment.configs import INPUTS, ModelOptions
-from tokenmill.alignment.examples import Example
+from tokenmill.alignment.examples import Example, max_tokens_of
 from tokenmill.alignment.loop import write_model
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.planning.work import HeldModel, Sampled, Work
-from tokenmill.alignment.reinforcement.environments import max_added_tokens
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 from tokenmill.alignment.reinforcement.rewards import MODEL_INPUT, TOKENIZER_INPUT
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, sample_part
+from tokenmill.alignment.reinforcement.vllm_sampler import check_vllm, estimate_vllm, sample_with_vllm
 from tokenmill.alignment.session import Session
-from tokenmill.errors import GangError, InputError, JobError, TokenmillError
+from tokenmill.errors import ConfigError, GangError, InputError, JobError, TokenmillError
 from tokenmill.executors.job import Task, TaskStopped
-from tokenmill.executors.planning.estimate import EstimateRequest, JobEstimate, estimator, problem_text
+from tokenmill.executors.planning.estimate import (
+    EstimateRequest,
+    Findings,
+    JobEstimate,
+    checker,
+    estimator,
+    problem_text,
+)
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, threads
+from tokenmill.inference.vllm_config import VllmConfig
+from tokenmill.inference.vllm_server import VllmServer
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.parallel.devices import choose_dtype, describe, dtype_name
 from tokenmill.parallel.gpu_check import choose_task_device
+from tokenmill.parallel.parts import divide
 from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["RolloutsConfig", "run"]
 
 _VERSION = "version"
 _FAILED_SECONDS = 120.0
 """Time that a trainer which has failed gets for its next attempt."""
+_SamplePart = Callable[[SampleRequest, int], list[Example]]
+"""A policy that answers a part of a request, given by its number."""
+_LoadPolicy = Callable[[checkpoint.Checkpoint], _SamplePart]
 
 
 def _pause(waited_seconds: float) -> None:
@@ -132,7 +148,8 @@ class RolloutQueue:
                     expected=f"{self._options.num_parts} parts within {self._options.timeout_seconds:g} s",
                     got=f"{len(missing)} missing",
                     fix="a job with the entry tokenmill.alignment.reinforcement.rollouts.run must run at "
-                    "the same time; or let the trainer sample: --set jobs.JOB.config.rollouts.num_parts=0",
+                    "the same time; or let the trainer sample: --set jobs.JOB.config.rollouts.num_parts=0"
+                    + (" and the sampler engine" if self._options.sampler == "vllm" else ""),
                 )
             _pause(time.monotonic() - started)
         return session.on_first(lambda: self._take(step))
@@ -160,6 +177,25 @@ class RolloutsConfig:
     """``${jobs.TRAINER}``: its options, with which this job runs anew whenever the trainer does."""
     help_after_seconds: float = 20.0
     """A task that is idle for so long steals parts from other tasks, which may be dead or queued."""
+    vllm: VllmConfig = values.added(VllmConfig())  # noqa: RUF009 - a field
+    """Options of each task's server, if the trainer has ``rollouts.sampler: vllm``."""
+
+
+def _read_training(config: RolloutsConfig) -> OnPolicyConfig:
+    return values.build(OnPolicyConfig, config.definition.get("config", {}), "definition.config")
+
+
+def _check(config: RolloutsConfig, request: EstimateRequest) -> Findings:
+    training = _read_training(config)
+    if training.rollouts.sampler == "vllm":
+        return check_vllm(config.vllm, training, request)
+    if config.vllm != VllmConfig():
+        raise ConfigError(
+            "options of vLLM, which is not the sampler",
+            where=f"jobs.{request.job}.config.vllm",
+            fix=f"--set jobs.{config.trainer}.config.rollouts.sampler=vllm",
+        )
+    return Findings()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -177,13 +213,15 @@ class _TaskOptions(ModelOptions):
 
 
 def _estimate(config: RolloutsConfig, request: EstimateRequest) -> JobEstimate:
-    own = values.build(OnPolicyConfig, config.definition.get("config", {}), "definition.config")
+    own = _read_training(config)
     if not own.rollouts.num_parts:
         return JobEstimate(tables=(), values={})
+    if own.rollouts.sampler == "vllm":
+        return estimate_vllm(config.vllm, own, request)
     part = Sampled(math.ceil(own.batch_size / own.num_samples / own.rollouts.num_parts), own.num_samples)
     options = _TaskOptions(
         part=part,
-        max_new_tokens=own.max_new_tokens + max_added_tokens(own.environment),
+        max_new_tokens=own.max_answer_tokens,
         dtype=own.dtype,
         device=own.device,
         triton=own.triton,
@@ -197,6 +235,7 @@ def _estimate(config: RolloutsConfig, request: EstimateRequest) -> JobEstimate:
     return replace(found, problem=problem_text(found.error))
 
 
+@checker(_check)
 @estimator(_estimate, before_queue=True)
 @ports(
     lambda _: Ports(
@@ -213,12 +252,10 @@ def run(config: RolloutsConfig, task: Task) -> None:
 
     Raises:
         JobError: the trainer has failed, or has asked for nothing for too long.
+        EndpointError: vLLM does not start, or is lost again and again.
         TaskStopped: the end was announced.
     """
-    training = values.build(OnPolicyConfig, config.definition.get("config", {}), "definition.config")
-    device = choose_task_device(training.device, task)
-    dtype = choose_dtype(training.dtype, device)
-    task.log.info("%s", describe(device, dtype))
+    training = _read_training(config)
     with task.output(f"parts/{task.shard_name}.json") as file:
         own = range(task.shard.index, training.rollouts.num_parts, task.num_shards)
         file.write(storage.dump_json({"trainer": config.trainer, "parts": list(own)}))
@@ -227,9 +264,43 @@ def run(config: RolloutsConfig, task: Task) -> None:
         return
     trainer = folders_of(task.job_url.rstrip("/").rsplit("/", 2)[0], config.trainer)[config.trainer]
     folder = _Folder(trainer.at("progress"), training.rollouts.num_parts)
-    engine = EngineConfig(device=str(device), dtype=dtype_name(dtype))
-    with threads(training.num_threads), triton_kernels(is_on=training.triton):
-        _Sampler(config, training, task, folder, engine).run()
+    tokenizer = load_tokenizer(task.inputs("tokenizer")) if training.environment else None
+    if training.rollouts.sampler == "vllm":
+        backend = _open_vllm(config.vllm, training, task, tokenizer)
+    else:
+        backend = _open_engine(training, task, tokenizer)
+    with threads(training.num_threads), backend as load:
+        _Sampler(config, training, task, folder, load).run()
+
+
+@contextlib.contextmanager
+def _open_engine(training: OnPolicyConfig, task: Task, tokenizer: Tokenizer | None) -> Iterator[_LoadPolicy]:
+    device = choose_task_device(training.device, task)
+    dtype = choose_dtype(training.dtype, device)
+    task.log.info("%s", describe(device, dtype))
+    options = EngineConfig(device=str(device), dtype=dtype_name(dtype))
+    num_parts = training.rollouts.num_parts
+
+    def load(source: checkpoint.Checkpoint) -> _SamplePart:
+        model = Engine.from_checkpoint(source, options).model
+        return lambda request, part: sample_part(model, request, part, num_parts, tokenizer=tokenizer)
+
+    with triton_kernels(is_on=training.triton):
+        yield load
+
+
+@contextlib.contextmanager
+def _open_vllm(
+    config: VllmConfig, training: OnPolicyConfig, task: Task, tokenizer: Tokenizer | None
+) -> Iterator[_LoadPolicy]:
+    seq_len = max_tokens_of([piece.url for piece in task.inputs("examples")]) + training.max_answer_tokens
+
+    def answer(source: checkpoint.Checkpoint, request: SampleRequest, part: int) -> list[Example]:
+        numbers = range(*divide(len(request.prompts), training.rollouts.num_parts, part))
+        return sample_with_vllm(server, source, request, numbers, tokenizer)
+
+    with VllmServer(config, task, seq_len) as server:
+        yield lambda source: functools.partial(answer, source)
 
 
 class _Sampler:
@@ -241,13 +312,15 @@ class _Sampler:
         training: OnPolicyConfig,
         task: Task,
         folder: _Folder,
-        engine: EngineConfig,
+        load: _LoadPolicy,
     ) -> None:
-        self._config, self._task, self._folder, self._options = config, task, folder, engine
+        self._config = config
+        self._task = task
+        self._folder = folder
+        self._load = load
         self._timeout_seconds = training.rollouts.timeout_seconds
         self._environment = training.environment
-        self._tokenizer = load_tokenizer(task.inputs("tokenizer")) if training.environment else None
-        self._engines: dict[int, Engine] = {}
+        self._policies: dict[int, _SamplePart] = {}
 
     def run(self) -> None:
         task, folder = self._task, self._folder
@@ -286,19 +359,18 @@ class _Sampler:
         try:
             request = storage.read_json(folder.request(step))
             version = request.pop("version")
-            if version not in self._engines:
-                self._engines.clear()
+            if version not in self._policies:
+                self._policies.clear()
                 source = checkpoint.open_folder(checkpoint.step_folder(folder.policies, version))
-                self._engines[version] = Engine.from_checkpoint(source, self._options)
-        except (TokenmillError, OSError):
+                self._policies[version] = self._load(source)
+            wanted = replace(SampleRequest(**request), environment=self._environment)
+            sampled = self._policies[version](wanted, part)  # vLLM reads the policy's files only now
+        except (TokenmillError, OSError) as error:
             if part in folder.missing(step):
                 raise
-            return  # another task was faster, and the trainer has removed the files
-        model, wanted = (
-            self._engines[version].model,
-            replace(SampleRequest(**request), environment=self._environment),
-        )
-        sampled = sample_part(model, wanted, part, folder.num_parts, tokenizer=self._tokenizer)
+            # As a rule the trainer has removed the files.
+            self._task.log.info("step %d: another task has answered part %d; here: %s", step, part, error)
+            return
         lines = [replace(each, columns={**each.columns, _VERSION: version}).line() for each in sampled]
         if storage.publish_once(folder.answers(step, part), b"".join(lines)):
             self._task.counters.add("parts")

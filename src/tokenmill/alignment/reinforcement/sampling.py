@@ -1,7 +1,7 @@
 """Answers sampled from a policy, as token ids with their log-probabilities: no text is tokenized again."""
 
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
@@ -22,7 +22,7 @@ from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import fill_buffers
 from tokenmill.models.transformer import Transformer
-from tokenmill.parallel.collectives import alone, gather_objects
+from tokenmill.parallel.collectives import Group, alone, gather_objects
 from tokenmill.parallel.parts import divide
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.parallel_config import ParallelConfig
@@ -102,12 +102,26 @@ def sample_part(
     environment needs the ``tokenizer``.
     """
     numbers = range(*divide(len(request.prompts), num_parts, part))
+    generate = functools.partial(_generate, model, request, cache_tokens)
+    return answer_prompts(generate, request, numbers, tokenizer, model.layout.model)
+
+
+def answer_prompts(
+    generate: Callable[[Sequence[Turn], int], list[list[Answer]]],
+    request: SampleRequest,
+    numbers: range,
+    tokenizer: Tokenizer | None,
+    ranks: Group,
+) -> list[Example]:
+    """Return the prompts with these numbers and their answers, on all ``ranks`` that share the model.
+
+    ``generate`` samples a given number of continuations of each turn.
+    """
     if not numbers:
         return []
-    generate = functools.partial(_generate, model, request, cache_tokens)
     if request.environment:
         assert tokenizer is not None
-        episodes = Episodes(request.environment, tokenizer, model.layout.model, request.max_new_tokens)
+        episodes = Episodes(request.environment, tokenizer, ranks, request.max_new_tokens)
         rows = {f"{request.name}/{number}": request.rows[number] for number in numbers}
         return episodes.run(rows, request.num_samples, request.seed, lambda turns: generate(turns, 1))
     turns = [Turn(f"{request.name}/{n}", request.prompts[n], request.max_new_tokens) for n in numbers]

@@ -8,7 +8,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from http.client import HTTPException
 from typing import BinaryIO
@@ -61,15 +61,19 @@ class Server:
             start_new_session=True,
         )
 
-    def wait(self, url: str) -> None:
-        """Wait until ``url`` responds; raises EndpointError if the server exits or times out."""
+    def wait(self, url: str, *, is_ready: Callable[[str], bool] | None = None) -> None:
+        """Wait until ``url`` responds; raises EndpointError if the server exits or times out.
+
+        ``is_ready`` asks the URL of a server that listens on no port.
+        """
+        is_ready = is_ready or _is_ready
         end = time.monotonic() + self._config.start_seconds
-        while not _is_ready(url):
+        while not is_ready(url):
             if (code := self._process.poll()) is not None:
                 raise EndpointError(
                     "the server ended before it answered",
                     where=f"server.command: {self._config.command}",
-                    got=f"exit code {code}\n{self._tail()}",
+                    got=f"exit code {code}\n{self.tail()}",
                     fix="run the command by hand on such a node",
                 )
             if time.monotonic() > end:
@@ -77,7 +81,7 @@ class Server:
                     "the server does not answer",
                     where=f"server.command: {self._config.command}",
                     expected=f"an answer at {url} within {self._config.start_seconds:g} s",
-                    got=self._tail(),
+                    got=self.tail(),
                     fix="compare its port with {port}, or raise server.start_seconds",
                 )
             time.sleep(_POLL_SECONDS)
@@ -88,7 +92,7 @@ class Server:
             raise EndpointError(
                 "the server has ended while it was needed",
                 where=f"server.command: {self._config.command}",
-                got=f"exit code {code}\n{self._tail()}",
+                got=f"exit code {code}\n{self.tail()}",
                 fix="see its last lines; finished answers are saved",
             )
 
@@ -103,10 +107,10 @@ class Server:
         self._process.wait()
         self._log.close()
 
-    def _tail(self) -> str:
+    def tail(self, num_bytes: int = _TAIL_BYTES) -> str:
         """End of the server's output."""
         size = self._log.seek(0, os.SEEK_END)
-        self._log.seek(max(size - _TAIL_BYTES, 0))
+        self._log.seek(max(size - num_bytes, 0))
         return self._log.read().decode(errors="replace").strip() or "it has printed nothing"
 
 

@@ -1,0 +1,144 @@
+"""Options of a vLLM server that a task owns, and the models that it can run."""
+
+import math
+import shlex
+from dataclasses import dataclass
+
+from tokenmill.errors import ConfigError, FormatError
+from tokenmill.models.huggingface.convert import fold_mup_factors
+from tokenmill.models.huggingface.families import write_config
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.values import check_range
+
+__all__ = ["CHECKED_VERSION", "MIN_TEMPERATURE", "VllmConfig", "check_model"]
+
+CHECKED_VERSION = "0.36.0"
+"""The release of vLLM against whose source the requests and the command line are checked."""
+MIN_TEMPERATURE = 0.01
+"""vLLM raises a lower temperature to this one."""
+MISSING_FAMILIES = ("gemma4_unified_text",)
+"""Families whose exported architecture is not in vLLM's registry."""
+RESERVED_FLAGS = {
+    "the server listens on a private socket": ("--uds", "--host", "--port", "--grpc-port", "--api-key"),
+    "resources.gpus and sharding.count of the job divide the work": (
+        *("--tensor-parallel-size", "--pipeline-parallel-size", "--data-parallel-size"),
+        *("-tp", "-pp", "-dp"),
+    ),
+    "the model is that of the trainer": ("--model", "--served-model-name", "--dtype", "--max-model-len"),
+    "samples must follow the policy": (
+        "--logprobs-mode",
+        "--generation-config",
+        "--override-generation-config",
+    ),
+    "the options in a file cannot be checked": ("--config",),
+}
+"""Options of ``vllm serve`` that users cannot give, by the reason."""
+_ENGINE_FIX = "sample with tokenmill's engine: leave out rollouts.sampler=vllm"
+
+
+@dataclass(frozen=True, kw_only=True)
+class VllmConfig:
+    """Options of a task's vLLM server."""
+
+    command: str = "vllm"
+    """The program, split as by a shell. vLLM pins its own torch, so it is usually in another environment:
+    ``/opt/vllm/bin/vllm``."""
+    arguments: str = ""
+    """Further options of ``vllm serve``, split as by a shell, such as ``--enable-expert-parallel``."""
+    weights_folder: str = ""
+    """Folder that holds a copy of the weights while vLLM loads them; empty: the node's temporary folder."""
+    num_connections: int = 256
+    """Most prompts that are sent at once."""
+    start_seconds: float = 1800.0
+    """Timeout for the server to become ready."""
+    timeout_seconds: float = 1200.0
+    """Timeout of a request, after which the server is replaced."""
+    max_restarts: int = 2
+    """Replacements of the server in a row after which the task fails."""
+
+    def __post_init__(self) -> None:
+        check_range(self, "num_connections", "start_seconds", "timeout_seconds", above=0, finite=True)
+        check_range(self, "max_restarts", at_least=0)
+        words = _split(self.command, "command")
+        if not words or "serve" in words:
+            raise ConfigError(
+                "not the program of vLLM alone",
+                where="command",
+                expected="a program such as /opt/vllm/bin/vllm, without serve and its options",
+                got=repr(self.command),
+            )
+        if "://" in self.weights_folder:
+            raise ConfigError(
+                "vLLM reloads weights from a folder",
+                where="weights_folder",
+                expected="a path such as /dev/shm",
+                got=self.weights_folder,
+            )
+        for flag in self.flags:
+            _check_flag(flag)
+
+    @property
+    def flags(self) -> list[str]:
+        """Names of the options in ``arguments``; vLLM also takes ``--a_b`` and ``--a-b.KEY`` for ``--a-b``."""
+        words = [word for word in _split(self.arguments, "arguments") if word.startswith("-")]
+        return [word.partition("=")[0].partition(".")[0].replace("_", "-") for word in words]
+
+
+def _split(text: str, where: str) -> list[str]:
+    try:
+        return shlex.split(text)
+    except ValueError as error:
+        raise ConfigError("an invalid command line", where=where, got=f"{error}: {text}") from error
+
+
+def _check_flag(flag: str) -> None:
+    for reason, reserved in RESERVED_FLAGS.items():
+        if any(name.startswith(flag) for name in reserved):  # argparse takes abbreviations
+            raise ConfigError(
+                f"an option of vLLM that cannot be set, since {reason}",
+                where="arguments",
+                got=flag,
+                fix="leave it out",
+            )
+
+
+def check_model(sizes: TransformerConfig, *, seq_len: int, num_gpus: int, job: str) -> None:
+    """Raise ConfigError unless the job's vLLM can run a model on sequences of up to ``seq_len`` tokens."""
+    try:
+        family = write_config(sizes, seq_len=seq_len, dtype="bfloat16")["model_type"]
+        fold_mup_factors(sizes, {}.__getitem__)
+    except FormatError as error:
+        raise ConfigError(
+            f"vLLM reads a Hugging Face folder, and the policy cannot be exported: {error.what}",
+            where=error.where,
+            expected=error.expected,
+            got=error.got,
+            fix=_ENGINE_FIX,
+        ) from error
+    if family in MISSING_FAMILIES:
+        raise ConfigError(
+            f"vLLM {CHECKED_VERSION} lacks the policy's family",
+            where="model_type",
+            got=family,
+            fix=_ENGINE_FIX,
+        )
+    sizes.check_seq_len(seq_len, where="a prompt and max_new_tokens", fix="lower max_new_tokens")
+    if sizes.rope_scaling == "longrope" and seq_len > sizes.rope_original_seq_len:
+        raise ConfigError(
+            "vLLM would give short sequences the long factors of LongRoPE, unlike the trainer",
+            where="a prompt and max_new_tokens",
+            expected=f"at most {sizes.rope_original_seq_len} tokens",
+            got=str(seq_len),
+            fix=f"lower max_new_tokens, or {_ENGINE_FIX}",
+        )
+    num_heads = sizes.mamba.num_heads if sizes.mamba else sizes.num_heads
+    num_kv_heads = 1 if sizes.mamba else sizes.num_kv_heads
+    # With more GPUs than KV heads, vLLM gives each of those heads to equally many GPUs.
+    if num_heads % num_gpus or (num_kv_heads % num_gpus and num_gpus % num_kv_heads):
+        raise ConfigError(
+            "vLLM cannot divide the policy's heads among the GPUs of a task",
+            where="resources.gpus",
+            expected=f"a divisor of {num_heads} that is a divisor or a multiple of {num_kv_heads}",
+            got=str(num_gpus),
+            fix=f"--set jobs.{job}.resources.gpus={math.gcd(num_kv_heads, num_gpus)}",
+        )

@@ -1,0 +1,85 @@
+"""The job of vLLM servers that ``rollouts.sampler: vllm`` puts beside a job of reinforcement learning."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from tokenmill.errors import ConfigError
+from tokenmill.recipes.draft import JobValues, RecipeDraft
+from tokenmill.recipes.references import resolve_job_references
+
+__all__: list[str] = []
+
+_ENTRY = "tokenmill.alignment.reinforcement.rollouts.run"
+_NAME = "rollouts"
+_RESOURCES = {"gpus": 1, "cpus": 4}
+"""The task, and vLLM's frontend, scheduler and worker, each keep a core busy."""
+
+
+def add_sampler_jobs(draft: RecipeDraft) -> RecipeDraft:
+    """Give each trainer that samples with vLLM an array job, or complete the one that the recipe has.
+
+    The job is named ``rollouts``, or ``TRAINER-rollouts`` if there are several such trainers.
+
+    Raises:
+        ConfigError: another job has that name.
+    """
+    trainers = [name for name in draft.jobs if _read(draft, name, "config", "rollouts", "sampler") == "vllm"]
+    for trainer in trainers:
+        name = _find_array(draft, trainer)
+        if name is None:
+            name = _NAME if len(trainers) == 1 and _NAME not in draft.jobs else f"{trainer}-{_NAME}"
+            if name in draft.jobs:
+                raise ConfigError(
+                    f"a job has the name that the vLLM servers of {trainer} need",
+                    where=str(draft.place.at("jobs").at(name)),
+                    fix="rename it",
+                )
+            draft = draft.with_job(name, _new_array(trainer))
+        draft = draft.with_job(name, _with_defaults(draft, name, trainer))
+    return draft
+
+
+def _read(draft: RecipeDraft, *keys: str) -> Any:
+    """Return a value below ``jobs``, through references; None if it is not written."""
+    value: Any = draft.jobs
+    place = draft.place.at("jobs")
+    for key in keys:
+        value = value.get(key) if isinstance(value, Mapping) else None
+        place = place.at(key)
+        if isinstance(value, str):
+            try:
+                value = resolve_job_references(value, draft.jobs, place)
+            except ConfigError:  # a later pass adds the target, or building the job reports it
+                return None
+    return value
+
+
+def _find_array(draft: RecipeDraft, trainer: str) -> str | None:
+    for name in draft.jobs:
+        if _read(draft, name, "config", "trainer") == trainer and _read(draft, name, "config", "definition"):
+            return name
+    return None
+
+
+def _new_array(trainer: str) -> JobValues:
+    return {
+        "entry": _ENTRY,
+        "inputs": f"${{jobs.{trainer}.inputs}}",
+        "config": {"trainer": trainer, "definition": f"${{jobs.{trainer}}}"},
+    }
+
+
+def _with_defaults(draft: RecipeDraft, name: str, trainer: str) -> JobValues:
+    """Return the array with a server for each part, which starts with the trainer and may run as long."""
+    job = dict(draft.jobs[name])
+    num_parts = _read(draft, trainer, "config", "rollouts", "num_parts") or 1
+    job.setdefault("sharding", {"mode": "count", "count": num_parts})
+    if after := _read(draft, trainer, "after"):
+        job.setdefault("after", after)
+    resources = dict(_RESOURCES)
+    if seconds := _read(draft, trainer, "resources", "time_seconds"):
+        resources["time_seconds"] = seconds
+    written = job.get("resources", {})
+    if isinstance(written, Mapping):
+        job["resources"] = {**resources, **written}
+    return job
