@@ -5,7 +5,6 @@ import shlex
 from dataclasses import dataclass
 
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.models.huggingface.convert import fold_mup_factors
 from tokenmill.models.huggingface.families import write_config
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.values import check_range
@@ -79,7 +78,7 @@ class VllmConfig:
 
     @property
     def flags(self) -> list[str]:
-        """Names of the options in ``arguments``; vLLM also takes ``--a_b`` and ``--a-b.KEY`` for ``--a-b``."""
+        """The options in ``arguments``; vLLM also takes ``--a_b`` and ``--a-b.KEY`` for ``--a-b``."""
         words = [word for word in _split(self.arguments, "arguments") if word.startswith("-")]
         return [word.partition("=")[0].partition(".")[0].replace("_", "-") for word in words]
 
@@ -106,7 +105,6 @@ def check_model(sizes: TransformerConfig, *, seq_len: int, num_gpus: int, job: s
     """Raise ConfigError unless the job's vLLM can run a model on sequences of up to ``seq_len`` tokens."""
     try:
         family = write_config(sizes, seq_len=seq_len, dtype="bfloat16")["model_type"]
-        fold_mup_factors(sizes, {}.__getitem__)
     except FormatError as error:
         raise ConfigError(
             f"vLLM reads a Hugging Face folder, and the policy cannot be exported: {error.what}",

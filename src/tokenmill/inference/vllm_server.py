@@ -37,11 +37,12 @@ from tokenmill.models.transformer_config import TransformerConfig
 
 __all__ = ["SampledTokens", "TokenRequest", "VllmServer"]
 
-FILE_BYTES = 1_000_000_000
+_FILE_BYTES = 1_000_000_000
 """Size of an exported file, of which the task holds a few copies in memory."""
 _MODEL_NAME = "policy"
 _MAX_SOCKET_FOLDER_BYTES = 50
 """The path of a Unix socket has at most 107 bytes, and vLLM names its own sockets by UUIDs."""
+_SHORT_FOLDER = "/tmp"  # noqa: S108 - a private folder is made in it
 _LOGGED_BYTES = 30_000  # the cause of a failure is followed by the tracebacks of several processes
 _HEALTH_SECONDS = 10.0
 _VERSION_FIX = f"use the version that tokenmill is checked against: pip install vllm=={CHECKED_VERSION}"
@@ -89,7 +90,7 @@ class VllmServer:
         if self._config.weights_folder:
             storage.make_folders(self._config.weights_folder)
         with contextlib.ExitStack() as stack:
-            self._sockets = stack.enter_context(_private_folder("" if is_short else "/tmp"))
+            self._sockets = stack.enter_context(_private_folder("" if is_short else _SHORT_FOLDER))
             self._weights = stack.enter_context(_private_folder(self._config.weights_folder))
             stack.callback(self._stop)
             self._cleanup = stack.pop_all()
@@ -192,7 +193,7 @@ class VllmServer:
         read = functools.lru_cache(maxsize=4)(lambda name: source.read(f"model.{name}"))
         dtype = getattr(torch, source.state.extra["config"]["dtype"])
         seq_len = max(self._seq_len, source.state.context_len or 0)
-        for name, data in hf_files(sizes, read, seq_len=seq_len, dtype=dtype, file_bytes=FILE_BYTES):
+        for name, data in hf_files(sizes, read, seq_len=seq_len, dtype=dtype, file_bytes=_FILE_BYTES):
             storage.write_atomic(str(self._weights / name), data, durable=False)
             source.close()  # or the mapped pages would count as the task's memory
         yield

@@ -9,6 +9,7 @@ from tokenmill import config
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.references import resolve_job_references
+from tokenmill.recipes.samplers import SAMPLER_JOB
 
 __all__ = [
     "apply_overrides",
@@ -49,7 +50,7 @@ def apply_overrides(values: config.Values, overrides: Sequence[str]) -> tuple[co
 
 
 def apply_pending_overrides(draft: RecipeDraft) -> RecipeDraft:
-    """Apply the overrides of the jobs that the section ``benchmarks`` has added.
+    """Apply the overrides of the jobs that the section ``benchmarks`` or a sampler has added.
 
     Raises:
         ConfigError: an override names a job that does not exist now either.
@@ -137,7 +138,7 @@ def _leaves(path: config.Path, value: Any) -> list[config.Path]:
 def _may_name_added_job(text: str, mapping: Mapping[str, Any]) -> bool:
     path, _ = config.parse_override(text)
     is_unknown_job = path[0] == "jobs" and len(path) > 1 and path[1] not in (mapping.get("jobs") or ())
-    return is_unknown_job and "benchmarks" in mapping
+    return is_unknown_job and ("benchmarks" in mapping or str(path[1]).endswith(SAMPLER_JOB))
 
 
 def _check_overrides(mapping: Mapping[str, Any], overrides: Sequence[str]) -> None:

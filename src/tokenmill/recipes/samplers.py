@@ -1,16 +1,16 @@
 """The job of vLLM servers that ``rollouts.sampler: vllm`` puts beside a job of reinforcement learning."""
 
+import copy
 from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import JobValues, RecipeDraft
-from tokenmill.recipes.references import resolve_job_references
 
 __all__: list[str] = []
 
 _ENTRY = "tokenmill.alignment.reinforcement.rollouts.run"
-_NAME = "rollouts"
+SAMPLER_JOB = "rollouts"
 _RESOURCES = {"gpus": 1, "cpus": 4}
 """The task, and vLLM's frontend, scheduler and worker, each keep a core busy."""
 
@@ -27,30 +27,23 @@ def add_sampler_jobs(draft: RecipeDraft) -> RecipeDraft:
     for trainer in trainers:
         name = _find_array(draft, trainer)
         if name is None:
-            name = _NAME if len(trainers) == 1 and _NAME not in draft.jobs else f"{trainer}-{_NAME}"
+            name = SAMPLER_JOB if len(trainers) == 1 and SAMPLER_JOB not in draft.jobs else f"{trainer}-{SAMPLER_JOB}"
             if name in draft.jobs:
                 raise ConfigError(
                     f"a job has the name that the vLLM servers of {trainer} need",
                     where=str(draft.place.at("jobs").at(name)),
                     fix="rename it",
                 )
-            draft = draft.with_job(name, _new_array(trainer))
+            draft = draft.with_job(name, _new_array(draft, trainer))
         draft = draft.with_job(name, _with_defaults(draft, name, trainer))
     return draft
 
 
 def _read(draft: RecipeDraft, *keys: str) -> Any:
-    """Return a value below ``jobs``, through references; None if it is not written."""
+    """Return a value below ``jobs``; None if it is not written."""
     value: Any = draft.jobs
-    place = draft.place.at("jobs")
     for key in keys:
         value = value.get(key) if isinstance(value, Mapping) else None
-        place = place.at(key)
-        if isinstance(value, str):
-            try:
-                value = resolve_job_references(value, draft.jobs, place)
-            except ConfigError:  # a later pass adds the target, or building the job reports it
-                return None
     return value
 
 
@@ -61,11 +54,11 @@ def _find_array(draft: RecipeDraft, trainer: str) -> str | None:
     return None
 
 
-def _new_array(trainer: str) -> JobValues:
+def _new_array(draft: RecipeDraft, trainer: str) -> JobValues:
     return {
         "entry": _ENTRY,
-        "inputs": f"${{jobs.{trainer}.inputs}}",
-        "config": {"trainer": trainer, "definition": f"${{jobs.{trainer}}}"},
+        "inputs": dict(draft.inputs_of(trainer)),
+        "config": {"trainer": trainer, "definition": copy.deepcopy(draft.jobs[trainer])},
     }
 
 

@@ -1,0 +1,144 @@
+"""One option gives a training its servers, the plan refuses what they cannot do, and the mismatch is corrected."""
+
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import torch
+from alignment_ranks import gradients
+from lib.alignment_jobs import METHODS, VOWELS, metrics_of, run_job, task_of, write_model, write_sizes
+from lib.ranks import pool, succeeded
+from lib.vllm_stand_in import COMMAND
+from typer.testing import CliRunner
+
+from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.reinforcement import rollouts
+from tokenmill.alignment.reinforcement.experience import Experience, correct_mismatch, policy_loss
+from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
+from tokenmill.cli import app
+from tokenmill.errors import ConfigError, TrainingError
+from tokenmill.inference.vllm_config import check_model
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.models.presets import preset
+from tokenmill.recipes import load_recipe
+from tokenmill.training.parallel_config import ParallelConfig
+
+VLLM = "jobs.policy.config.rollouts.sampler=vllm"
+TRAINING = {"method": "grpo", "rewards": [VOWELS], "batch_size": 8, "num_samples": 2, "max_new_tokens": 5}
+TRAINING |= {"num_steps": 3, "learning_rate": 0.01, "temperature": 0.8, "heldout_examples": 0}
+TRAINING |= {"rollouts": {"sampler": "vllm", "max_staleness": 0, "num_parts": 2, "timeout_seconds": 120}}
+
+
+@pytest.mark.parametrize("name", ["verifiable-rewards", "rlhf", "distill"])
+def test_one_option_gives_a_recipe_its_servers(name):
+    settings = [VLLM, "jobs.policy.resources.time_seconds=9000", "jobs.rollouts.resources.cpus=7"]
+    jobs = {job.name: job for job in load_recipe(name, settings, need_inputs=False).jobs}
+    resources = jobs["rollouts"].resources
+    assert (resources.gpus, resources.cpus, resources.time_seconds) == (1, 7, 9000)
+    assert jobs["rollouts"].inputs == jobs["policy"].inputs
+
+
+def test_each_of_several_trainers_gets_a_server_for_each_part():
+    settings = [f"jobs.{name}.config.rollouts={{sampler: vllm, num_parts: 3}}" for name in ("ppo", "rloo4")]
+    jobs = {job.name: job for job in load_recipe("back-to-basics", settings, need_inputs=False).jobs}
+    for name in ("ppo", "rloo4"):
+        assert jobs[f"{name}-rollouts"].config["trainer"] == name
+        assert jobs[f"{name}-rollouts"].sharding.count == 3
+
+
+@pytest.mark.parametrize(
+    ("size", "setting", "words"),
+    [
+        ("8b", "rollouts.resources.gpus=2", ""),
+        ("8b", "policy.config.dtype=float64", "jobs.policy.config.dtype=auto"),
+        ("8b", "policy.config.temperature=0.001", "so low a temperature"),
+        ("8b", "policy.config.dynamic_sampling=true", "cannot refill"),
+        ("8b", "policy.config.rollouts={max_mismatch: 1}", "has no effect"),
+        ("8b", "rollouts.resources.gpus=6", "jobs.rollouts.resources.gpus=2"),
+        ("8b", "rollouts.config.vllm.arguments=--port=1", "private socket"),
+        ("70b", "rollouts.resources.gpus=1", "jobs.rollouts.resources.gpus=2"),
+    ],
+)
+def test_the_plan_refuses_what_vllm_cannot_do(size, setting, words, tmp_path):
+    write_sizes(tmp_path / "model", preset(f"llama-{size}", 128_256))
+    write_model(tmp_path / "small")
+    (tmp_path / "small/tokenizer.json").rename(tmp_path / "model/tokenizer.json")
+    (tmp_path / "rows.jsonl").write_text('{"question": "1 + 1", "answer": 2}\n')
+    settings = [f"inputs.model={tmp_path}/model", f"inputs.problems={tmp_path}/rows.jsonl", VLLM]
+    settings += ["jobs.examples.config.chat_template=plain", f"jobs.{setting}"]
+    command = ["plan", "verifiable-rewards", f"--run-dir={tmp_path}/run", "--executor=slurm", "--site=example"]
+    done = CliRunner().invoke(app, [*command, *(f"--set={each}" for each in settings)])
+    assert bool(done.exit_code) == bool(words), done.output
+    assert words in " ".join(f"{done.output} {done.exception}".split())
+
+
+def test_a_model_without_a_hugging_face_family_is_refused():
+    sizes = replace(preset("test", 320), attention_sinks=True, norm_kind="layer")
+    with pytest.raises(ConfigError, match="cannot be exported"):
+        check_model(sizes, seq_len=8, num_gpus=1, job="rollouts")
+
+
+@pytest.mark.parametrize("method", ["grpo", "rloo", "raft", "ppo"])
+def test_samples_of_another_distribution_give_the_gradient_of_the_expected_reward(method):
+    logits = torch.tensor([0.3, -0.2, 0.1], dtype=torch.float64, requires_grad=True)
+    rewards = logits.new_tensor([1.0, -2.0, 0.5])
+    [expected] = torch.autograd.grad(-logits.softmax(0) @ rewards, logits)
+    tokens = [0, 1, 1, 2, 2, 2, 2, 2]  # exactly the sampler's distribution
+    sampler = (logits.new_tensor([1, 2, 5]) / 8).log()
+    examples = [Example([0], [Answer([token], logprobs=[float(sampler[token])]) for token in tokens])]
+    logprobs = logits.log_softmax(0)[tokens, None]
+    batch = [Experience(0.0, old, old, old) for old in logprobs.detach()]
+    weighted, _ = correct_mismatch(batch, examples, cap=10.0)
+    loss = policy_loss(OnPolicyConfig(method=method, beta=0.0), weighted, list(rewards[tokens]))
+    [found] = torch.autograd.grad(sum(loss(*each)["loss"] for each in enumerate(logprobs)), logits)
+    torch.testing.assert_close(found, expected)
+    truncated, metrics = correct_mismatch(batch, examples, cap=2.0)
+    assert (float(truncated[0].weights), metrics["capped_weights"]) == (2.0, 1 / 8)
+
+
+@pytest.fixture
+def train(tmp_path, monkeypatch):
+    """Train beside a task that samples; returns the records of the steps."""
+    folder = tmp_path / "policy"
+    folders = {"policy": SimpleNamespace(at=lambda _: task_of(folder, {}).progress_url)}
+    monkeypatch.setattr(rollouts, "folders_of", lambda *_: folders)
+    monkeypatch.setattr(rollouts, "_FAILED_SECONDS", 0.0)
+
+    def run(config, inputs, arguments=""):
+        own = {"trainer": "policy", "definition": {"config": config}}
+        own["vllm"] = {"command": COMMAND, "arguments": arguments}
+        with ThreadPoolExecutor(1) as threads:
+            array = threads.submit(run_job, "rollouts", own, tmp_path / "rollouts", **inputs)
+            if "parallel" in config:
+                mesh = ParallelConfig(**config["parallel"]).mesh(2)
+                outputs = succeeded(pool(2).run(gradients, "on_policy", config, folder, inputs, mesh=mesh))[0][1]
+            else:
+                outputs = run_job("on_policy", config, folder, **inputs)
+            array.result()
+        return metrics_of(outputs)
+
+    return run
+
+
+@pytest.mark.slow
+def test_the_server_follows_a_trainer_whose_experts_are_sharded(train, small, tmp_path):
+    experts = ExpertsConfig(num_experts=4, num_active=2, intermediate_size=8)
+    model = write_model(tmp_path, replace(preset("test", 320), experts=experts))
+    records = train(TRAINING | {"parallel": {"ep": 2}}, small["prompts"] | {"checkpoint": model["checkpoint"]})
+    assert max(each["sampler_mismatch"] for each in records) < 1e-4 < abs(records[-1]["kl"])
+
+
+@pytest.mark.slow
+def test_the_server_runs_episodes_of_a_policy_with_adapters(train, small):
+    config = TRAINING | METHODS["environment"][2] | {"dynamic_sampling": False, "lora": {"rank": 2}}
+    records = train(config, small["caller"])
+    assert max(each["sampler_mismatch"] for each in records) < 1e-4
+    assert any(each["tool_calls"] for each in records)
+
+
+@pytest.mark.slow
+def test_a_server_that_computes_another_model_ends_the_training(train, small):
+    config = TRAINING | {"rollouts": TRAINING["rollouts"] | {"max_mismatch": 1e-4}}
+    with pytest.raises(TrainingError, match="different probabilities from the same weights"):
+        train(config, small["prompts"], "--round-to=float8_e5m2")

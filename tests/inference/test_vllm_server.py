@@ -1,0 +1,90 @@
+"""The lifecycle of a task's server. ``tools/compare/vllm_protocol`` holds the protocol against vLLM's code."""
+
+import json
+import stat
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from lib.alignment_jobs import task_of
+from lib.vllm_policies import logprob_error, write_policy
+from lib.vllm_stand_in import COMMAND
+
+from tokenmill.errors import ConfigError, EndpointError, InputError
+from tokenmill.inference.vllm_config import VllmConfig
+from tokenmill.inference.vllm_server import TokenRequest, VllmServer, read_samples
+
+REQUEST = TokenRequest(ids=(5, 6), num_samples=1, max_new_tokens=3, temperature=0.7, stop_ids=(9,), seed=1)
+CHOICE = {
+    "prompt_token_ids": [5, 6],
+    "token_ids": [7, 9],
+    "logprobs": {"token_logprobs": [-1.0, -2.0]},
+    "finish_reason": "stop",
+}
+
+
+def test_a_server_gets_new_weights_and_is_replaced_with_them(tmp_path, monkeypatch):
+    too_long_for_a_socket = tmp_path / ("x" * 110)
+    too_long_for_a_socket.mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(too_long_for_a_socket))
+    task = task_of(tmp_path, {})
+    with VllmServer(VllmConfig(command=COMMAND, arguments="--die-at 3"), task, 8) as server:
+        for seed in (0, 1):
+            policy = write_policy(tmp_path / str(seed), seed)
+            [samples] = server.sample(policy, [REQUEST])
+            assert logprob_error(policy, REQUEST, samples) < 1e-3
+        assert server.sample(policy, [REQUEST]) == [samples]
+        with pytest.raises(InputError, match="longer than"):
+            server.sample(policy, [replace(REQUEST, max_new_tokens=7)])
+        assert task.counters.values == {"server_restarts": 1}
+        [weights] = too_long_for_a_socket.glob("vllm-*")
+        folders = [weights, Path(server._socket_path).parent]
+        assert [stat.S_IMODE(each.stat().st_mode) for each in folders] == [0o700, 0o700]
+        assert not list(weights.glob("*.safetensors"))
+    assert not any(each.exists() for each in folders)
+
+
+@pytest.mark.slow
+def test_servers_that_hang_are_replaced_until_the_limit(tmp_path):
+    task = task_of(tmp_path, {})
+    config = VllmConfig(command=COMMAND, arguments="--hang-at 1", timeout_seconds=0.1, max_restarts=1)
+    with VllmServer(config, task, 8) as server, pytest.raises(EndpointError, match="TimeoutError"):
+        server.sample(write_policy(tmp_path / "policy", 0), [REQUEST])
+    assert task.counters.values == {"server_restarts": 1}
+
+
+def test_a_missing_program_is_reported_with_its_option(tmp_path):
+    with (
+        VllmServer(VllmConfig(command=str(tmp_path / "none")), task_of(tmp_path / "own", {}), 8) as server,
+        pytest.raises(EndpointError, match=r"(?s)does not start.*jobs.own.config.vllm.command=PATH"),
+    ):
+        server.sample(write_policy(tmp_path / "policy", 0), [REQUEST])
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        ({"token_ids": None}, InputError),
+        ({"token_ids": [7, 8]}, InputError),
+        ({"token_ids": [9, 9]}, InputError),
+        ({"prompt_token_ids": [1, 5, 6]}, InputError),
+        ({"logprobs": None}, InputError),
+        ({"logprobs": {"token_logprobs": [-1.0]}}, InputError),
+        ({"logprobs": {"token_logprobs": [-1.0, None]}}, InputError),
+        ({"finish_reason": "abort"}, EndpointError),
+    ],
+)
+def test_a_response_must_fit_its_request(change, error):
+    assert read_samples(json.dumps({"choices": [CHOICE]}).encode(), REQUEST) == [([7, 9], [-1.0, -2.0])]
+    with pytest.raises(error):
+        read_samples(json.dumps({"choices": [CHOICE | change]}).encode(), REQUEST)
+
+
+@pytest.mark.parametrize(
+    "arguments", ["--port 1", "--grpc", "--logprobs_mode=x", "-tp 2", "--override-generation-config.top_k 1", "'"]
+)
+def test_reserved_arguments_are_refused(arguments):
+    assert VllmConfig(arguments="--enable-expert-parallel -q fp8 --model-impl vllm --max-logprobs -1")
+    with pytest.raises(ConfigError, match="arguments"):
+        VllmConfig(arguments=arguments)
