@@ -82,7 +82,8 @@ def test_a_response_must_fit_its_request(change, error):
 
 
 @pytest.mark.parametrize(
-    "arguments", ["--port 1", "--grpc", "--logprobs_mode=x", "-tp 2", "--override-generation-config.top_k 1", "'"]
+    "arguments",
+    ["--port 1", "--grpc", "--logprobs_mode=x", "-tp 2", "--override-generation-config.top_k 1", "'"],
 )
 def test_reserved_arguments_are_refused(arguments):
     assert VllmConfig(arguments="--enable-expert-parallel -q fp8 --model-impl vllm --max-logprobs -1")

@@ -14,6 +14,7 @@ import contextlib
 import functools
 import json
 import math
+import re
 import shlex
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -43,7 +44,8 @@ _MODEL_NAME = "policy"
 _MAX_SOCKET_FOLDER_BYTES = 50
 """The path of a Unix socket has at most 107 bytes, and vLLM names its own sockets by UUIDs."""
 _SHORT_FOLDER = "/tmp"  # noqa: S108 - a private folder is made in it
-_LOGGED_BYTES = 30_000  # the cause of a failure is followed by the tracebacks of several processes
+_TAIL_BYTES = 8_000_000
+_MAX_LOGGED_LINES = 400
 _HEALTH_SECONDS = 10.0
 _VERSION_FIX = f"use the version that tokenmill is checked against: pip install vllm=={CHECKED_VERSION}"
 
@@ -245,7 +247,10 @@ class VllmServer:
     def _discard(self) -> None:
         """Stop a server that has failed, and keep its output in the task's log."""
         assert self._server is not None
-        self._task.log.warning("the last output of vLLM:\n%s", self._server.tail(_LOGGED_BYTES))
+        # The cause is followed by the same traceback for every open request, so repeated lines are left out.
+        lines = self._server.tail(_TAIL_BYTES).splitlines()
+        distinct = list({re.sub(r"\d\d:\d\d:\d\d", "", line): line for line in lines}.values())
+        self._task.log.warning("the last output of vLLM:\n%s", "\n".join(distinct[-_MAX_LOGGED_LINES:]))
         self._stop()
 
     def _stop(self) -> None:

@@ -27,7 +27,11 @@ def add_sampler_jobs(draft: RecipeDraft) -> RecipeDraft:
     for trainer in trainers:
         name = _find_array(draft, trainer)
         if name is None:
-            name = SAMPLER_JOB if len(trainers) == 1 and SAMPLER_JOB not in draft.jobs else f"{trainer}-{SAMPLER_JOB}"
+            name = (
+                SAMPLER_JOB
+                if len(trainers) == 1 and SAMPLER_JOB not in draft.jobs
+                else f"{trainer}-{SAMPLER_JOB}"
+            )
             if name in draft.jobs:
                 raise ConfigError(
                     f"a job has the name that the vLLM servers of {trainer} need",

@@ -67,7 +67,13 @@ def test_the_plan_refuses_what_vllm_cannot_do(size, setting, words, tmp_path):
     (tmp_path / "rows.jsonl").write_text('{"question": "1 + 1", "answer": 2}\n')
     settings = [f"inputs.model={tmp_path}/model", f"inputs.problems={tmp_path}/rows.jsonl", VLLM]
     settings += ["jobs.examples.config.chat_template=plain", f"jobs.{setting}"]
-    command = ["plan", "verifiable-rewards", f"--run-dir={tmp_path}/run", "--executor=slurm", "--site=example"]
+    command = [
+        "plan",
+        "verifiable-rewards",
+        f"--run-dir={tmp_path}/run",
+        "--executor=slurm",
+        "--site=example",
+    ]
     done = CliRunner().invoke(app, [*command, *(f"--set={each}" for each in settings)])
     assert bool(done.exit_code) == bool(words), done.output
     assert words in " ".join(f"{done.output} {done.exception}".split())
@@ -112,7 +118,9 @@ def train(tmp_path, monkeypatch):
             array = threads.submit(run_job, "rollouts", own, tmp_path / "rollouts", **inputs)
             if "parallel" in config:
                 mesh = ParallelConfig(**config["parallel"]).mesh(2)
-                outputs = succeeded(pool(2).run(gradients, "on_policy", config, folder, inputs, mesh=mesh))[0][1]
+                outputs = succeeded(pool(2).run(gradients, "on_policy", config, folder, inputs, mesh=mesh))[
+                    0
+                ][1]
             else:
                 outputs = run_job("on_policy", config, folder, **inputs)
             array.result()
@@ -125,7 +133,9 @@ def train(tmp_path, monkeypatch):
 def test_the_server_follows_a_trainer_whose_experts_are_sharded(train, small, tmp_path):
     experts = ExpertsConfig(num_experts=4, num_active=2, intermediate_size=8)
     model = write_model(tmp_path, replace(preset("test", 320), experts=experts))
-    records = train(TRAINING | {"parallel": {"ep": 2}}, small["prompts"] | {"checkpoint": model["checkpoint"]})
+    records = train(
+        TRAINING | {"parallel": {"ep": 2}}, small["prompts"] | {"checkpoint": model["checkpoint"]}
+    )
     assert max(each["sampler_mismatch"] for each in records) < 1e-4 < abs(records[-1]["kl"])
 
 
