@@ -11,11 +11,13 @@
     parts                 sharding arithmetic, without torch
     autograd_collectives  differentiable collectives
     tensor_parallel       shards heads, channels and the vocabulary, and sequences between the layers
+    linear                matmuls whose weight gradients go straight into their buckets
     data_parallel         gradients in flat buckets, reduced over dp × cp during the backward pass
     sharded_weights       parameters sharded over dp × cp, gathered unit by unit (FSDP)
     sharded_gradients     gradients reduce-scattered unit by unit in every microbatch (ZeRO-2)
     unit_passes           the order in which a pass gathers, frees and reduces its units
     context_parallel      shards sequences; keys and values circulate over the cp ranks
+    ring_tiles            the queries and keys of each of its turns
     expert_parallel       dispatches tokens to the ranks that hold their experts, and back
     pipeline_parallel     runs a schedule over chunks of layers
     schedule              pipeline schedules as data, without torch

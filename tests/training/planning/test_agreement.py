@@ -142,7 +142,9 @@ def test_a_resumed_training_says_which_options_change(start, tmp_path, inputs, c
 def test_a_gpu_of_a_users_file_has_an_mfu(tmp_path, inputs, monkeypatch):
     hardware = replace(H100, device_name="Own GPU", peak_flops={"float64": 1e12})
     gpu = world_on(monkeypatch, "Own GPU", 80e9, None).device
-    monkeypatch.setattr(training_loop, "peak_flops", lambda _, *rest: peak_flops(gpu, *rest))
+    monkeypatch.setattr(
+        "tokenmill.training.monitoring.step_log.peak_flops", lambda _, *rest: peak_flops(gpu, *rest)
+    )
     task = task_for(str(tmp_path), inputs)
     task.hardware = hardware
     config = changed(num_steps=2)
