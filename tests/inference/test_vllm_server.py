@@ -1,4 +1,4 @@
-"""The lifecycle of a task's server. ``tools/compare/vllm_protocol`` holds the protocol against vLLM's code."""
+"""The lifecycle of a task's server. ``tools/compare/vllm_protocol`` holds the protocol against vLLM."""
 
 import json
 import stat

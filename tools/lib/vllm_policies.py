@@ -8,15 +8,18 @@ import torch
 
 from tokenmill import checkpoint, values
 from tokenmill.inference.vllm_server import SampledTokens, TokenRequest
+from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 
 
-def write_policy(folder: Path, seed: int, vocab_size: int = 320) -> checkpoint.Checkpoint:
+def write_policy(
+    folder: Path, seed: int, vocab_size: int = 320, experts: ExpertsConfig | None = None
+) -> checkpoint.Checkpoint:
     """Write a Qwen3 of two layers with random weights, as a trainer publishes it."""
     sizes = replace(preset("pico", vocab_size), hidden_size=64, head_dim=16, num_layers=2)
-    sizes = replace(sizes, intermediate_size=128, num_kv_heads=4, qk_norm="head")
+    sizes = replace(sizes, intermediate_size=128, num_kv_heads=4, qk_norm="head", experts=experts)
     generator = torch.Generator().manual_seed(seed)
     boxes = {
         f"model.{name}": checkpoint.Box.whole(

@@ -1,4 +1,4 @@
-"""One option gives a training its servers, the plan refuses what they cannot do, and the mismatch is corrected."""
+"""vLLM as the sampler: its job in a recipe, the refusals of the plan, and the correction of the mismatch."""
 
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -7,8 +7,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 from alignment_ranks import gradients
-from lib.alignment_jobs import METHODS, VOWELS, metrics_of, run_job, task_of, write_model, write_sizes
+from lib.alignment_jobs import METHODS, VOWELS, files, metrics_of, run_job, task_of, write_model, write_sizes
 from lib.ranks import pool, succeeded
+from lib.vllm_policies import write_policy
 from lib.vllm_stand_in import COMMAND
 from typer.testing import CliRunner
 
@@ -27,7 +28,7 @@ from tokenmill.training.parallel_config import ParallelConfig
 VLLM = "jobs.policy.config.rollouts.sampler=vllm"
 TRAINING = {"method": "grpo", "rewards": [VOWELS], "batch_size": 8, "num_samples": 2, "max_new_tokens": 5}
 TRAINING |= {"num_steps": 3, "learning_rate": 0.01, "temperature": 0.8, "heldout_examples": 0}
-TRAINING |= {"rollouts": {"sampler": "vllm", "max_staleness": 0, "num_parts": 2, "timeout_seconds": 120}}
+TRAINING |= {"rollouts": {"sampler": "vllm", "max_staleness": 0, "num_parts": 2, "timeout_seconds": 600}}
 
 
 @pytest.mark.parametrize("name", ["verifiable-rewards", "rlhf", "distill"])
@@ -132,9 +133,9 @@ def train(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_the_server_follows_a_trainer_whose_experts_are_sharded(train, small, tmp_path):
     experts = ExpertsConfig(num_experts=4, num_active=2, intermediate_size=8)
-    model = write_model(tmp_path, replace(preset("test", 320), experts=experts))
+    write_policy(tmp_path / "model", 0, experts=experts)
     records = train(
-        TRAINING | {"parallel": {"ep": 2}}, small["prompts"] | {"checkpoint": model["checkpoint"]}
+        TRAINING | {"parallel": {"ep": 2}}, small["prompts"] | {"checkpoint": files(tmp_path / "model")}
     )
     assert max(each["sampler_mismatch"] for each in records) < 1e-4 < abs(records[-1]["kl"])
 
