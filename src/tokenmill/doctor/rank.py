@@ -14,6 +14,7 @@ from tokenmill.environment import variable
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
 from tokenmill.executors.worker import VISIBLE_GPUS
+from tokenmill.kernels.jit import reporting_compilations
 from tokenmill.parallel.devices import choose_dtype, describe
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
@@ -79,5 +80,7 @@ def _check_device(
         result.update(node_checks.memory_speed(device))
     check_kernels(journal, device, dtype)
     if device.type == "cuda":
-        check_libraries(journal, device)
+        # A library may compile its variants for minutes, which the watchdog must not take for a hang.
+        with reporting_compilations(lambda: task.tell(journal.record.current)):
+            check_libraries(journal, device)
     task.world.barrier()

@@ -42,6 +42,7 @@ __all__ = [
     "apply",
     "divide_up",
     "power_of_two",
+    "reporting_compilations",
     "set_triton",
     "triton_kernels",
     "triton_obstacle",
@@ -141,6 +142,20 @@ def triton_kernels(*, is_on: bool) -> Iterator[None]:
         yield
     finally:
         set_triton(is_on=before)
+
+
+@contextlib.contextmanager
+def reporting_compilations(report: Callable[[], object]) -> Iterator[None]:
+    """Call a function whenever Triton has compiled a kernel within a block."""
+    if triton is None:
+        yield
+        return
+    before = triton.knobs.runtime.jit_post_compile_hook
+    triton.knobs.runtime.jit_post_compile_hook = lambda **_: report()
+    try:
+        yield
+    finally:
+        triton.knobs.runtime.jit_post_compile_hook = before
 
 
 @functools.cache
