@@ -4,8 +4,8 @@ name: b200
 device_name: NVIDIA B200
 peak_flops: {bfloat16: 2250.0e+12, float16: 2250.0e+12, float32: 75.0e+12, float64: 37.0e+12}  # dense, no sparsity
 # Assumed, and not compared with any training: somewhat below those of the H100, since power limits the tensor cores.
-efficiency: 0.5
-attention_efficiency: 0.32
+efficiency: 0.48
+attention_efficiency: 0.26
 memory_bytes: 191_500_000_000   # 178.35 GiB, as torch reports it
 reserved_bytes: 4_000_000_000   # CUDA's context and NCCL's buffers
 memory_bandwidth: 7.7e+12

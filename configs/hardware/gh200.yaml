@@ -4,8 +4,8 @@ name: gh200
 device_name: NVIDIA GH200 120GB  # the number is the memory of its CPU; single modules say 480GB
 peak_flops: {bfloat16: 989.0e+12, float16: 989.0e+12, float32: 67.0e+12, float64: 34.0e+12}  # dense, no sparsity
 # Those of the H100, which has the same GPU.
-efficiency: 0.56
-attention_efficiency: 0.4
+efficiency: 0.53
+attention_efficiency: 0.32
 memory_bytes: 102_000_000_000   # a little less than the 97,871 MiB that nvidia-smi shows
 reserved_bytes: 4_000_000_000   # CUDA's context and NCCL's buffers
 memory_bandwidth: 4.0e+12

@@ -3,10 +3,10 @@
 name: h100
 device_name: NVIDIA H100 80GB HBM3
 peak_flops: {bfloat16: 989.0e+12, float16: 989.0e+12, float32: 67.0e+12, float64: 34.0e+12}  # dense, no sparsity
-# Not from the data sheet: between published training speeds (tools/compare/plan) and traced steps (bench/gpu_step). They
+# Not from the data sheet: fitted to published end-to-end training speeds (tools/compare/plan shows the error), so they
 # include all overhead that is not modelled. Large matmuls alone reach 0.6 to 0.7.
-efficiency: 0.56
-attention_efficiency: 0.4
+efficiency: 0.53
+attention_efficiency: 0.32
 memory_bytes: 85_520_000_000    # 81,559 MiB, as the driver reports it
 reserved_bytes: 4_000_000_000   # CUDA's context and NCCL's buffers
 memory_bandwidth: 3.35e+12

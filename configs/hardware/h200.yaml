@@ -2,10 +2,10 @@
 name: h200
 device_name: NVIDIA H200
 peak_flops: {bfloat16: 989.0e+12, float16: 989.0e+12, float32: 67.0e+12, float64: 34.0e+12}  # dense, no sparsity
-# Not from the data sheet: between published training speeds (tools/compare/plan) and traced steps (bench/gpu_step). They
+# Not from the data sheet: fitted to published end-to-end training speeds (tools/compare/plan shows the error), so they
 # include all overhead that is not modelled. Large matmuls alone reach 0.6 to 0.7.
-efficiency: 0.56
-attention_efficiency: 0.4
+efficiency: 0.53
+attention_efficiency: 0.32
 memory_bytes: 150_110_000_000  # 143,156 MiB, as torch reports it; nvidia-smi shows 143,771
 reserved_bytes: 4_000_000_000   # CUDA's context and NCCL's buffers
 memory_bandwidth: 4.8e+12

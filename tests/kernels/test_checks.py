@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch.utils.checkpoint import checkpoint
 
-from tokenmill.kernels import checks
-from tokenmill.kernels.checks import LibraryCheck, passes
+from tokenmill.kernels.libraries import checks
+from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
 CPU = torch.device("cpu")
 

@@ -25,10 +25,10 @@ def portable(value):
     return value
 
 
-def identities(name, run_url):
+def identities(name, run_url, settings=()):
     has_budget = "\nbudget:" in Path(recipes.find_recipe(name)).read_text()
     overrides = ["budget.cpus=2"] if has_budget else []  # the default is this machine's number of cores
-    recipe = recipes.load_recipe(name, overrides, need_inputs=False)
+    recipe = recipes.load_recipe(name, [*overrides, *settings], need_inputs=False)
     jobs = tuple(dataclasses.replace(job, config=portable(job.config)) for job in recipe.jobs)
     recipe = dataclasses.replace(recipe, jobs=jobs, inputs=portable(dict(recipe.inputs)))
     return {job: node.identity[:16] for job, node in lay_out(recipe, run_url).items()}
@@ -39,3 +39,14 @@ def test_the_jobs_of_a_recipe_keep_their_identities(name, tmp_path):
     found = identities(name, str(tmp_path))
     advice = f"if the recipe is new, or was changed on purpose, put this into {GOLDEN}: {json.dumps(found)}"
     assert found == json.loads(GOLDEN.read_text()).get(name), advice
+
+
+@pytest.mark.parametrize(
+    ("hours", "gpus", "hardware", "identity"),
+    [(4, 8, "h100", "530ea6e0c4fcf297"), (300, 64, "a100", "ef7b0e8294c6c2a0")],
+)
+def test_a_budget_of_gpus_keeps_its_jobs(hours, gpus, hardware, identity, tmp_path):
+    """The planned speed sizes the jobs, so a better model of it must not reach them."""
+    budget = {"hours": hours, "gpus": gpus, "hardware": hardware, "cpus": 4096}
+    settings = [f"budget.{key}={value}" for key, value in budget.items()]
+    assert identities("chat-model", str(tmp_path), settings)["dpo"] == identity

@@ -15,7 +15,7 @@ import torch
 from lib.triton_interpreter import allow_libraries, speed_up
 
 from tokenmill.kernels import gated_delta, ssd
-from tokenmill.kernels.checks import LibraryCheck, measure_deviation
+from tokenmill.kernels.libraries.checks import LibraryCheck, measure_deviation
 
 LENGTH = 150
 STARTS = {"whole": ([], []), "documents": ([5, 6, 7, 64, 149], [0, 100])}

@@ -8,7 +8,9 @@ import torch
 from gpu_path_ranks import fp8_step, messages_of_a_step, route_unevenly
 from lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, gpu_paths, make_learner
 from lib.ranks import pool, succeeded
+from typer.testing import CliRunner
 
+from tokenmill.cli import app
 from tokenmill.errors import ConfigError
 from tokenmill.models.presets import preset
 from tokenmill.parallel.collectives import Group, World
@@ -43,6 +45,28 @@ def test_matmuls_add_to_the_buckets_only_within_a_step(world):
     assert all(grad is None for grad in seen)
     ids = torch.arange(8)[None]
     assert all(grad.any() for grad in torch.autograd.grad(chunk.loss(chunk(ids), ids), weights))
+
+
+def test_custom_code_may_ask_for_gradients_and_save_weights_within_a_step(world, tmp_path):
+    with gpu_paths():
+        model = make_learner(world, preset("test", 320), ParallelConfig()).model
+    layer = model.chunks[0].layers["0"].mlp.down
+    inputs = torch.ones(64, dtype=torch.float64, requires_grad=True)
+    model.buckets[0].start_step()
+    assert all(grad.any() for grad in torch.autograd.grad(layer(inputs).sum(), [inputs, layer.weight]))
+    assert not model.buckets[0].gradients["layers.0.mlp.down.weight"].any()
+    torch.save(layer.weight, tmp_path / "weight.pt")
+
+
+def test_a_plan_refuses_fp8_for_an_older_gpu(tmp_path):
+    words = [
+        "plan",
+        "llama-8b",
+        f"--run-dir={tmp_path}",
+        "--only-layouts",
+        "--set=jobs.train.config.fp8=true",
+    ]
+    assert "no FP8 matmuls" in CliRunner().invoke(app, [*words, "--hardware=a100"]).output
 
 
 def test_only_the_first_blocks_run_again(world):

@@ -194,7 +194,8 @@ def _fit(dtype: torch.dtype, limit: int = 0) -> Rows:
     found = _shared_bytes(functools.partial(_all_kernels, dtype), limit)
     kernels = {
         f"{path.stem}.{name}"
-        for path in Path(flash.__file__).parent.glob("*.py")
+        for path in Path(flash.__file__).parent.rglob("*.py")
+        if "cpu" not in path.parent.name
         for name in re.findall(r"^def (\w+_kernel)\(", path.read_text(), re.MULTILINE)
     }
     missing = sorted(kernels - found.keys())

@@ -32,7 +32,7 @@ def install(mode: str) -> None:
     else:
         device.count_triton()
         with contextlib.suppress(ModuleNotFoundError):  # bench/gpu_step also runs releases without checks
-            importlib.import_module("tokenmill.kernels.checks").assume_passed()
+            importlib.import_module("tokenmill.kernels.libraries.checks").assume_passed()
 
 
 def _run(case: Case, arch: str, folder: str, emit: Callable[[Row], None]) -> None:

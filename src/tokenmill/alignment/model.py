@@ -146,6 +146,7 @@ class ExampleModel(ParallelModel):
             return terms["loss"]
 
         is_fused = isinstance(loss, MeanLikelihood) and self.role.temperature == 1
+        is_fused &= not self.config.logit_soft_cap  # which would take twice the memory there
         self._passes(examples, add, learn=learn, is_fused=is_fused and takes_gpu_paths(self.device))
         totals: dict[str, float] = defaultdict(float)
         sums = {name: torch.stack(each).sum()[None] for name, each in found.items()}

@@ -25,10 +25,11 @@ from tokenmill.kernels.attention import (
     document_spans,
     packed_sequences,
 )
-from tokenmill.kernels.checks import LibraryCheck, measure_deviation
 from tokenmill.kernels.convolution import causal_convolution, causal_convolution_reference
 from tokenmill.kernels.jit import use_triton
+from tokenmill.kernels.libraries.checks import LibraryCheck, measure_deviation
 from tokenmill.kernels.log_probabilities import log_probabilities
+from tokenmill.kernels.matmuls.wide import wide_linear
 from tokenmill.kernels.paged_flash import PageTable, count_parts, paged_attention
 
 __all__ = ["KernelCase", "check_kernels", "compare", "kernel_cases"]
@@ -236,6 +237,12 @@ def _layer_cases() -> dict[str, KernelCase]:
         ),
         "RoPE": _both(_rotated, rope.rotate_heads, _rope_reference, heads),
         "SwiGLU": KernelCase(swiglu.swiglu, swiglu.swiglu_reference, [rows, rows]),
+        "SwiGLU of experts": KernelCase(
+            swiglu.scaled_swiglu,
+            lambda x, y, gates: swiglu.swiglu_reference(x, y) * gates,
+            [rows, rows, (rows[0], 1)],
+        ),
+        "matmul into float32": KernelCase(wide_linear, lambda x, w: x @ w.T, [rows, (96, _WIDTH)]),
         "grouped matmul": _both(
             _grouped, grouped_mm.grouped_mm, grouped_mm.grouped_mm_reference, [rows, (4, 96, _WIDTH)]
         ),

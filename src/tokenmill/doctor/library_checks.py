@@ -1,14 +1,14 @@
-"""The table of the checks that jobs make before they use a library's kernel; see ``kernels.checks``."""
+"""The checks that jobs make before they use a library's kernel; see ``kernels.libraries.checks``."""
 
 from collections.abc import Callable, Sequence
 
 import torch
 
 from tokenmill.doctor.journal import CheckJournal, error_of
-from tokenmill.kernels.checks import LibraryCheck, measure_deviation
-from tokenmill.kernels.flash_versions import flash_checks
 from tokenmill.kernels.gated_delta import gated_delta_checks
 from tokenmill.kernels.grouped_mm import grouped_mm_checks
+from tokenmill.kernels.libraries.checks import LibraryCheck, measure_deviation
+from tokenmill.kernels.libraries.flash_versions import flash_checks
 from tokenmill.kernels.matmuls.fp8 import fp8_checks
 from tokenmill.kernels.ssd import ssd_checks
 

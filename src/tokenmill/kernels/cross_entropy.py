@@ -147,6 +147,7 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
             if soft_cap:
                 bent = (scores.to(exact) / soft_cap).tanh()
                 scores, slopes = (bent * soft_cap).to(scores.dtype), 1 - bent.square()
+                del bent
             loss, grad_scores = _chunk(scores, labels[part], z_loss, rows)
             grad_scores = grad_scores if slopes is None else grad_scores * slopes
             total += loss
@@ -155,6 +156,7 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
                 grad_hidden[part] = grad_scores @ weight
             if grad_weight is not None:
                 add_matmul(grad_weight, grad_scores.T, hidden[part])
+            del scores, slopes, grad_scores  # or two chunks would be held at once
         if wanted:
             ctx.save_for_backward(grad_hidden, grad_weight)
             ctx.weight_dtype = weight.dtype

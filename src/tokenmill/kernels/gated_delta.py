@@ -22,9 +22,16 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill.kernels import DELTA_CHUNK
-from tokenmill.kernels.checks import LibraryCheck
-from tokenmill.kernels.fla_library import CHECK_LENGTH, check_resets, fla_ops, has_fla, use_fla, with_resets
 from tokenmill.kernels.jit import apply
+from tokenmill.kernels.libraries.checks import LibraryCheck
+from tokenmill.kernels.libraries.fla_library import (
+    CHECK_LENGTH,
+    check_resets,
+    has_fla,
+    run_fla,
+    use_fla,
+    with_resets,
+)
 
 __all__ = ["gated_delta", "gated_delta_checks", "gated_delta_chunked", "gated_delta_reference"]
 
@@ -85,7 +92,8 @@ def gated_delta_fla(
 ) -> tuple[Tensor, Tensor]:
     """The chunked form by the kernels of ``fla-core``; arguments as in ``gated_delta``."""
     # With both states in every call there is one variant of each kernel, which is the one that was checked.
-    output, final = fla_ops().chunk_gated_delta_rule(
+    output, final = run_fla(
+        "chunk_gated_delta_rule",
         query,
         key,
         value,

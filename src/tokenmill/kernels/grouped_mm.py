@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from tokenmill.kernels.checks import LibraryCheck, passes
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, tuned, use_triton
+from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
 __all__ = ["grouped_mm", "grouped_mm_checks", "grouped_mm_reference"]
 

@@ -23,9 +23,16 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill.kernels import SSD_CHUNK
-from tokenmill.kernels.checks import LibraryCheck
-from tokenmill.kernels.fla_library import CHECK_LENGTH, check_resets, fla_ops, has_fla, use_fla, with_resets
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, use_triton
+from tokenmill.kernels.libraries.checks import LibraryCheck
+from tokenmill.kernels.libraries.fla_library import (
+    CHECK_LENGTH,
+    check_resets,
+    has_fla,
+    run_fla,
+    use_fla,
+    with_resets,
+)
 
 __all__ = ["add_skip", "ssd", "ssd_checks", "ssd_decay", "ssd_reference"]
 
@@ -112,7 +119,8 @@ def ssd_fla(
     """
     repeats = x.shape[2] // b.shape[2]
     c_bsnd, b_bsnd = (part[:, :, :, None].expand(-1, -1, -1, repeats, -1).flatten(2, 3) for part in (c, b))
-    y, final = fla_ops().chunk_simple_gla(
+    y, final = run_fla(
+        "chunk_simple_gla",
         c_bsnd,
         b_bsnd,
         x * dt.to(x.dtype)[..., None],

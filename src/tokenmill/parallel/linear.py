@@ -48,7 +48,13 @@ class GradientSink:
     def claim(self) -> GradientTarget | None:
         """Return the place of the gradient, which the caller must then write."""
         find_target = self._find_target()
-        return None if find_target is None else find_target(self._name)
+        # It is false in torch.autograd.grad, by which a custom layer or loss asks for a gradient of its own.
+        accumulates = torch.autograd._is_checkpoint_valid()  # type: ignore[no-untyped-call]  # torch's
+        return find_target(self._name) if find_target and accumulates else None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A pickled or copied weight has no sink."""
+        return type(None), ()
 
 
 def sink_of(weight: Tensor) -> GradientSink | None:
@@ -112,9 +118,9 @@ def linear(inputs: Tensor, weight: Tensor, matmuls: Matmuls) -> Tensor:
     These are two functions, since one would save its inputs only after its matmul. A recomputation ends with
     the last tensor that is saved, and so leaves out the last matmul of a block.
     """
-    rows = inputs.flatten(0, -2)
-    stand_in = _LinearBackward.apply(rows, matmuls, weight)  # type: ignore[no-untyped-call]  # torch's
-    outputs: Tensor = _LinearForward.apply(stand_in, rows.detach(), matmuls, weight.detach())  # type: ignore[no-untyped-call]  # torch's
+    rows = inputs.reshape(-1, inputs.shape[-1])
+    placeholder = _LinearBackward.apply(rows, matmuls, weight)  # type: ignore[no-untyped-call]  # torch's
+    outputs: Tensor = _LinearForward.apply(placeholder, rows.detach(), matmuls, weight.detach())  # type: ignore[no-untyped-call]  # torch's
     return outputs.view(*inputs.shape[:-1], len(weight))
 
 
@@ -136,7 +142,7 @@ class _LinearBackward(torch.autograd.Function):
 
 class _LinearForward(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, stand_in: Tensor, rows: Tensor, matmuls: Matmuls, weight: Tensor) -> Tensor:
+    def forward(ctx: Any, placeholder: Tensor, rows: Tensor, matmuls: Matmuls, weight: Tensor) -> Tensor:
         return matmuls.outputs(rows, [weight])[0]
 
     @staticmethod

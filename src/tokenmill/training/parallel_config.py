@@ -67,7 +67,7 @@ class ParallelConfig:
         check_range(self, "recompute_layers", at_least=0)
         if self.recompute_layers and self.recompute_kind == "none":
             raise ConfigError(
-                "a number of layers is to be recomputed, but not how",
+                "recompute_layers needs a kind of recomputation",
                 where="recompute_layers",
                 expected="recompute: selective or full",
                 got=f"recompute: {self.recompute}",
@@ -108,7 +108,7 @@ class ParallelConfig:
     @property
     def recompute_label(self) -> str:
         """``recompute_kind`` with the number of layers, unless that is all."""
-        return self.recompute_kind + (f" in {self.recompute_layers}" if self.recompute_layers else "")
+        return self.recompute_kind + (f", {self.recompute_layers} layers" if self.recompute_layers else "")
 
     def recompute_of(self, place: int) -> Recompute:
         """Return the recomputation of a block, by its place in its pipeline stage."""
@@ -173,6 +173,7 @@ def check(
         sequence_parallel=parallel.sequence_parallel and parallel.tp > 1,
     )
     split_layers(model.num_layers, parallel.pp * parallel.chunks_per_rank)
+    check_range(parallel, "recompute_layers", at_most=model.num_layers)
     for count in num_microbatches:
         parallel.schedule(count)
     if parallel.compile and parallel.recompute == "selective":

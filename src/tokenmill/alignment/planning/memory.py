@@ -300,7 +300,7 @@ class _Stage:
                 kept=hidden * (1 + load.exact // load.short), forward=2 * hidden, backward=2 * hidden
             )
         learns = self._learns_all or "head" in self._saved
-        if self._setup.is_gpu and self._setup.work.has_fused_loss:
+        if self._setup.is_gpu and self._setup.work.has_fused_loss and not sizes.logit_soft_cap:
             fused = layout.fused_loss_bytes()
             return fused if learns else replace(fused, kept=2 * hidden, backward=hidden)
         rows = min(

@@ -114,8 +114,7 @@ class OnPolicy:
             if config.rollouts.sampler == "vllm":
                 batch, found = correct_mismatch(batch, examples, config.rollouts.max_importance_weight)
                 metrics |= found
-                if not metrics["staleness"]:
-                    self._check_mismatch(found["sampler_mismatch"], step)
+                self._check_mismatch(found["sampler_mismatch"], step, is_stale=metrics["staleness"] > 0)
             metrics |= self._describe(samples, batch, step)
         with task.doing("learning", f"step {step}"):
             earlier = self.state["mean_return"]
@@ -228,10 +227,16 @@ class OnPolicy:
             )
         return bool(is_equal.all())
 
-    def _check_mismatch(self, mismatch: float, step: int) -> None:
+    def _check_mismatch(self, mismatch: float, step: int, *, is_stale: bool) -> None:
         """Raise TrainingError if the sampler, with the trainer's own weights, is far from the trainer."""
         limit = self._config.rollouts.max_mismatch
-        if not mismatch <= limit:
+        if is_stale and not mismatch <= limit:  # a large update may be the cause
+            self._session.task.log.warning(
+                "step %d: the sampler's mismatch is %.3g nats a token, above rollouts.max_mismatch. If it "
+                "stays so, vLLM does not take the new weights; rollouts.max_staleness=0 shows that",
+                *(step, mismatch),
+            )
+        elif not mismatch <= limit:
             raise TrainingError(
                 "vLLM and the trainer compute different probabilities from the same weights",
                 where=f"step {step}",

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from tokenmill.kernels.checks import LibraryCheck
 from tokenmill.kernels.jit import Value, constexpr, divide_up, jit, tl, use_triton
+from tokenmill.kernels.libraries.checks import LibraryCheck
 
 __all__ = ["FP8_CHECK", "MULTIPLE", "Fp8Matmuls", "fp8_checks", "has_fp8"]
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 __all__ = ["AttentionMixer", "LatentMixer"]
 
-_RING_SLOWDOWN = 1.45  # ring attention runs FlashAttention instead of cuDNN, and merges its parts
+_RING_SLOWDOWN = 1.5  # ring attention runs FlashAttention instead of cuDNN, and merges its parts
 _MAX_SHORT_KEYS = 128  # up to this many keys, the CPU kernel saves all attention weights
 
 

@@ -5,7 +5,7 @@ import logging
 import torch
 
 from tokenmill.errors import ConfigError
-from tokenmill.kernels.checks import passes
+from tokenmill.kernels.libraries.checks import passes
 from tokenmill.kernels.matmuls.fp8 import FP8_CHECK, MULTIPLE, Fp8Matmuls, has_fp8
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
@@ -49,4 +49,4 @@ def use_fp8(model: ParallelModel) -> None:
     matmuls = Fp8Matmuls()
     for layer in suited:
         layer.matmuls = matmuls
-    _log.warning("fp8 is experimental; %d of this rank's %d linear layers use it", len(suited), len(layers))
+    _log.warning("fp8 is experimental; %d of this rank's %d dense matrices use it", len(suited), len(layers))

@@ -136,13 +136,15 @@ def head_bytes(config: TransformerConfig, load: LocalMicrobatch, *, is_direct: b
     chunk = min(load.tokens, max(1, max_logits // config.vocab_size)) * -(-config.vocab_size // load.mesh.tp)
     if load.is_fused:  # the kernel overwrites the logits with their gradient
         chunk_bytes = chunk * short
-    elif load.is_gpu:  # the logits, two copies in float32, and the gradient of the chunk before
-        chunk_bytes = chunk * (short + 2 * exact + (short if logits > max_logits else 0))
+    elif load.is_gpu:  # the logits and two copies in float32
+        chunk_bytes = chunk * (short + 2 * exact)
     else:
         chunk_bytes = chunk * (short + 3 * exact)
+    if config.logit_soft_cap:  # torch's operations make the tanh, its slope, a temporary and new logits
+        chunk_bytes += chunk * (short + 3 * exact)
     return HeadBytes(
         kept=norm + hidden * short + local_weights * exact,
-        forward=chunk_bytes + (0 if load.is_gpu else local_weights * short),
+        forward=chunk_bytes + (0 if is_direct else local_weights * short),
         backward=(0 if is_direct else local_weights * (exact + short)) + hidden * short,
     )
 
@@ -158,7 +160,9 @@ def working_bytes(config: TransformerConfig, layer: int, load: LocalMicrobatch) 
     if config.experts is not None and config.has_experts(layer):
         rows = expert_rows(config, load, PEAK_EXPERT_LOAD)
         widths.append(config.experts.intermediate_size // tp)
-        matrix = max(matrix, hidden * widths[-1] * config.experts.num_experts // load.mesh.ep)
+        # The gradients of three stacks wait for the other half of the tokens, which brings a fourth.
+        stacks = 4 if load.is_gpu and load.mesh.ep > 1 else 1
+        matrix = max(matrix, stacks * hidden * widths[-1] * config.experts.num_experts // load.mesh.ep)
     elif config.intermediate_size:
         widths.append(config.intermediate_size // tp)
     gradients = max(3 * rows * max(widths) * load.short, config.mixer_of(layer).gradient_bytes(config, load))

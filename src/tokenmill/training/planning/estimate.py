@@ -1,11 +1,13 @@
 """Estimate of a training for ``tokenmill plan``: memory, communication, speed, and layouts that fit."""
 
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
 from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
+from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
     EstimateTable,
@@ -47,6 +49,8 @@ _PARTS = {
     "messages": "communication buffers",
     "units": "whole units of sharded states",
 }
+_WITHOUT_FP8 = re.compile(r"\b([AV]\d+G?|T4|AMD)\b")
+"""In a GPU's name. The job itself asks its GPU, so it finds those that this misses."""
 
 
 def estimate_training(
@@ -72,6 +76,15 @@ def estimate_training(
     if isinstance(config, TrainerConfig):
         step_seconds = estimate.values.get("asked", {}).get("step_seconds")
         estimate = with_checkpoints(estimate, _checkpoint_plan(config, spec, step_seconds))
+        if config.fp8 and request.gpus and _WITHOUT_FP8.search(request.hardware.device_name):
+            refusal = ConfigError(
+                "this GPU has no FP8 matmuls",
+                where=f"jobs.{request.job}.{key}.fp8",
+                expected="an NVIDIA GPU of compute capability 8.9 or more",
+                got=request.hardware.device_name,
+                fix=f"--set jobs.{request.job}.{key}.fp8=false",
+            )
+            return replace(estimate, problem=problem_text(refusal), error=refusal, is_certain=True)
     if estimate.is_certain and (error := layout_refusal(spec, request.num_tasks, key=key)):
         return replace(estimate, problem=problem_text(error), error=error)
     return estimate

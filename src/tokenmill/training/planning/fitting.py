@@ -60,7 +60,14 @@ def fitted(layout: TrainingLayout, limit_bytes: float) -> TrainingLayout:
             break
     chosen = replace(layout, parallel=min(sizes, key=sizes.__getitem__))
     is_open = layout.parallel.recompute == "auto" and chosen.parallel.recompute_kind != "none"
-    return _with_fewest_layers(chosen, MAX_SHARE * limit_bytes) if is_open else chosen
+    if not is_open:
+        return chosen
+    options = [chosen]
+    if chosen.parallel.recompute == "full" and layout.parallel.pp == 1:
+        # The most sharding may spare many blocks a second pass. A pipeline would gather too often.
+        options.append(replace(layout, parallel=_choices(layout.parallel)[-1]))
+    partial = (_with_fewest_layers(each, MAX_SHARE * limit_bytes) for each in options)
+    return min(partial, key=lambda each: each.parallel.recompute_layers or layout.model.num_layers)
 
 
 def _with_fewest_layers(layout: TrainingLayout, max_bytes: float) -> TrainingLayout:

@@ -68,6 +68,14 @@ class TrainingLayout:
     """Its entry in the table of optimizers, or its kind."""
     loss_copies: LossCopies = NO_COPIES
     """The tensors that custom losses keep for the backward pass."""
+    is_budgeted: bool = False
+    """True if the estimate sizes the training of a budget. It then counts on none of the savings that only a
+    model of a GPU has shown. Its result enters the identity of jobs, so it must never change."""
+
+    @property
+    def has_gpu_savings(self) -> bool:
+        """True if the estimate counts on fused gradients, overlapped messages and the faster attention."""
+        return self.is_gpu and not self.is_budgeted
 
     @functools.cached_property
     def mesh(self) -> Mesh:
@@ -113,7 +121,7 @@ class TrainingLayout:
 
     def units(self, chunk: Chunk, *, learns: bool = True) -> UnitBytes:
         """Return the bytes that sharding adds to a chunk's passes; without ``learns`` it is frozen."""
-        gpus = self.parallel.shard_size(self.mesh) if self.is_gpu else 0
+        gpus = self.parallel.shard_size(self.mesh) if self.has_gpu_savings else 0
         return unit_bytes(
             self.model, chunk, self.mesh, self.dtype, sharding=self.sharding, learns=learns, num_gpus=gpus
         )
@@ -121,7 +129,7 @@ class TrainingLayout:
     def fused_loss_bytes(self) -> HeadBytes:
         """Return the bytes of the last norm and the fused cross-entropy."""
         shape = (-(-self.model.vocab_size // self.mesh.tp), self.model.hidden_size)
-        is_direct = self.is_gpu and has_own_bucket(shape, self.parallel.shard_size(self.mesh))
+        is_direct = self.has_gpu_savings and has_own_bucket(shape, self.parallel.shard_size(self.mesh))
         head = head_bytes(self.model, self.load, is_direct=is_direct)
         if is_direct and self.sharding in ("gradients", "parameters"):  # its bucket is made then
             return replace(head, backward=head.backward + math.prod(shape) * self.load.exact)

@@ -271,7 +271,7 @@ def _predicted(config: SizingConfig, training: TrainerConfig) -> _Choice:
     assert training.model is not None
     hardware = _hardware(config)
     spec = build_spec(replace(training, microbatch_size=1), training.model, is_gpu=True)
-    asked = spec.layout(config.num_ranks, is_gpu=True)
+    asked = replace(spec.layout(config.num_ranks, is_gpu=True), is_budgeted=True)
     limit = usable_bytes(hardware.memory_bytes, hardware.reserved_bytes)
     for best in propose(asked, hardware, MAX_SHARE * limit):
         layout = best.division

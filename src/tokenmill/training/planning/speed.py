@@ -28,6 +28,10 @@ __all__ = ["Speed", "speed_of"]
 
 _LAUNCHES = 24  # kernels of a block's forward pass, fused; twice as many in the backward pass
 _BACKWARD_RATIO = 2.0  # a matmul's backward pass is two matmuls, for the gradients of input and weight
+# The efficiencies of hardware files are those of published trainings. These four shares of the time that
+# remain on GPUs are fitted to the traces of tools/bench/gpu_step.
+_FUSED_MATMULS = 0.95  # gradients and gathered weights are not copied
+_FAST_ATTENTION = 0.8  # by cuDNN, or in a ring by FlashAttention
 _EXPOSED_TP = 0.75  # the sum of the inputs' gradient overlaps with the matmuls of the weights' gradients
 _EXPOSED_EP = 0.6  # one half of the tokens travels while the other is computed, which slows that a little
 _BUCKET_BYTES = 200_000_000
@@ -131,7 +135,7 @@ def _work(layout: TrainingLayout, layer: int) -> tuple[float, float, float]:
 def _last_matmul_flops(layout: TrainingLayout, layer: int) -> float:
     """Return the FLOPs of a dense MLP's last matmul if nothing saves its result, so it is not recomputed."""
     model = layout.model.of_layer(layer)
-    if model.norms != "before" or model.has_experts(layer) or model.feed_forward:
+    if layout.is_budgeted or model.norms != "before" or model.has_experts(layer) or model.feed_forward:
         return 0.0
     return 2.0 * layout.load.tokens * model.hidden_size * model.intermediate_size / layout.mesh.tp
 
@@ -157,6 +161,8 @@ class _CostModel:
     def compute(self, operations: float, *, attention: bool = False) -> float:
         hardware = self.hardware
         share = hardware.attention_efficiency if attention else hardware.efficiency
+        if self.layout.has_gpu_savings:
+            operations *= _FAST_ATTENTION if attention else _FUSED_MATMULS
         return operations / (hardware.peak_flops[self._dtype] * share)
 
     def send(self, axis: str, num_bytes: float, messages: float = 1) -> float:
@@ -164,6 +170,10 @@ class _CostModel:
         if size == 1 or not num_bytes:
             return 0.0
         bandwidth = link_bandwidth(self.hardware, size, stride)
+        if axis == "ep" and size * stride > self.hardware.devices_per_node:
+            # Unlike a ring, an all-to-all sends each rank's rows for other nodes over that rank's own link.
+            remote = (size - max(1, self.hardware.devices_per_node // stride)) / (size - 1)
+            bandwidth = min(bandwidth, self.hardware.network_bandwidth / remote)
         return num_bytes / bandwidth + messages * self.hardware.latency_seconds if bandwidth else 0.0
 
     def block(self, layer: int, recompute: Recompute) -> dict[str, float]:
@@ -181,13 +191,13 @@ class _CostModel:
         is_full = recompute == "full"
         regions = 1 + self.layout.model.has_mlp(layer)
         again = 0.25 if is_full else 0.0
-        is_gpu = self.layout.is_gpu
-        tp = self.send("tp", traffic["tp"] * (again + (_EXPOSED_TP if is_gpu else 1)), 4 * regions)
+        overlaps = self.layout.has_gpu_savings
+        tp = self.send("tp", traffic["tp"] * (again + (_EXPOSED_TP if overlaps else 1)), 4 * regions)
         ring = self.send("cp", traffic["cp"], 2 * self.layout.mesh.cp)
         return {
             "products, attention": max(passes, launched),
             "tp": tp,
-            "ep": self.send("ep", traffic["ep"] * (again + (_EXPOSED_EP if is_gpu else 1)), 4),
+            "ep": self.send("ep", traffic["ep"] * (1.5 * again + (_EXPOSED_EP if overlaps else 1)), 4),
             "cp": max(0.0, ring - 3.5 * attention),
         }
 

@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill.kernels.checks import LibraryCheck, passes
 from tokenmill.kernels.jit import triton_obstacle, use_triton
+from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
 __all__: list[str] = []
 
@@ -31,6 +31,25 @@ _log = logging.getLogger("tokenmill.kernels")
 def fla_ops() -> Any:
     """Return the module ``fla.ops``; its first import takes seconds."""
     return importlib.import_module("fla.ops")
+
+
+def run_fla(name: str, *arguments: Tensor, **options: Any) -> tuple[Tensor, Tensor]:
+    """Return the output and the final state of a function in ``fla.ops``."""
+    _set_allocator()
+    output, final = getattr(fla_ops(), name)(*arguments, **options)
+    if output.grad_fn is not None:
+        output.grad_fn.register_prehook(_set_allocator)
+    return output, final
+
+
+def _set_allocator(*_: object) -> None:
+    """Give Triton the scratch memory that kernels may need on Blackwell (triton-lang/triton#10002).
+
+    Each thread has its own allocator, and the library sets only that of the thread that imports it. Backward
+    passes and recomputations run in another one.
+    """
+    triton = importlib.import_module("triton")
+    triton.set_allocator(lambda size, *_: torch.empty(size, dtype=torch.int8, device="cuda"))
 
 
 def has_fla() -> bool:
@@ -55,7 +74,7 @@ def use_fla(check: LibraryCheck, values: Tensor, *others: Tensor) -> bool:
 
 @functools.cache
 def _load() -> bool:
-    """Import the package or warn, in the caller's thread: on Blackwell it gives that thread an allocator."""
+    """Import the package, or warn."""
     try:
         fla_ops()
     except Exception as error:  # it is missing, or does not suit this torch or Triton

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn import attention, functional
 
-from tokenmill.kernels.checks import LibraryCheck, passes
+from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
 __all__ = ["flash_checks"]
 
