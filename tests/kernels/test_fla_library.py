@@ -11,7 +11,8 @@ from unittest import mock
 import pytest
 import torch
 
-from tokenmill.kernels import checks, fla_library, gated_delta
+from tokenmill.kernels import checks, gated_delta
+from tokenmill.kernels.libraries import fla_library
 
 
 @pytest.mark.slow

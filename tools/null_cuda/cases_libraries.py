@@ -15,9 +15,10 @@ from null_cuda.device import counting, triton_launches
 from torch import Tensor
 from torch.nn.attention import current_flash_attention_impl
 
-from tokenmill.kernels import checks, flash_versions, gated_delta, grouped_mm, ssd
+from tokenmill.kernels import checks, gated_delta, grouped_mm, ssd
 from tokenmill.kernels.attention import attention, packed_sequences
 from tokenmill.kernels.jit import triton_kernels
+from tokenmill.kernels.libraries import flash_versions
 from tokenmill.models.delta_net import GatedDeltaNet
 from tokenmill.models.layers.delta_net import DeltaNetConfig
 from tokenmill.models.layers.mamba import MambaConfig

@@ -6,9 +6,9 @@ import torch
 
 from tokenmill.doctor.journal import CheckJournal, error_of
 from tokenmill.kernels.checks import LibraryCheck, measure_deviation
-from tokenmill.kernels.flash_versions import flash_checks
 from tokenmill.kernels.gated_delta import gated_delta_checks
 from tokenmill.kernels.grouped_mm import grouped_mm_checks
+from tokenmill.kernels.libraries.flash_versions import flash_checks
 from tokenmill.kernels.matmuls.fp8 import fp8_checks
 from tokenmill.kernels.ssd import ssd_checks
 

@@ -16,7 +16,7 @@ from torch.backends import cuda
 
 from tokenmill.kernels.attention_masks import Mask, PackedSequences, SlidingWindow
 from tokenmill.kernels.attention_tiled import Triple, repeat_heads
-from tokenmill.kernels.flash_versions import choose_flash
+from tokenmill.kernels.libraries.flash_versions import choose_flash
 
 __all__ = ["efficient_attention", "has_efficient", "has_flash", "torch_flash_backward", "torch_flash_forward"]
 

@@ -23,8 +23,15 @@ from torch.nn import functional
 
 from tokenmill.kernels import DELTA_CHUNK
 from tokenmill.kernels.checks import LibraryCheck
-from tokenmill.kernels.fla_library import CHECK_LENGTH, check_resets, fla_ops, has_fla, use_fla, with_resets
 from tokenmill.kernels.jit import apply
+from tokenmill.kernels.libraries.fla_library import (
+    CHECK_LENGTH,
+    check_resets,
+    fla_ops,
+    has_fla,
+    use_fla,
+    with_resets,
+)
 
 __all__ = ["gated_delta", "gated_delta_checks", "gated_delta_chunked", "gated_delta_reference"]
 

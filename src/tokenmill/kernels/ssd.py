@@ -24,8 +24,15 @@ from torch.nn import functional
 
 from tokenmill.kernels import SSD_CHUNK
 from tokenmill.kernels.checks import LibraryCheck
-from tokenmill.kernels.fla_library import CHECK_LENGTH, check_resets, fla_ops, has_fla, use_fla, with_resets
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, use_triton
+from tokenmill.kernels.libraries.fla_library import (
+    CHECK_LENGTH,
+    check_resets,
+    fla_ops,
+    has_fla,
+    use_fla,
+    with_resets,
+)
 
 __all__ = ["add_skip", "ssd", "ssd_checks", "ssd_decay", "ssd_reference"]
 

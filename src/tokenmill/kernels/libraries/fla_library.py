@@ -16,7 +16,7 @@ from torch import Tensor
 from tokenmill.kernels.checks import LibraryCheck, passes
 from tokenmill.kernels.jit import triton_obstacle, use_triton
 
-__all__: list[str] = []
+__all__ = ["CHECK_LENGTH", "check_resets", "fla_ops", "has_fla", "use_fla", "with_resets"]
 
 CHECK_LENGTH = 500
 """Positions of a check. Kernels are tuned at their first launch, so it must keep a GPU busy."""

@@ -17,7 +17,7 @@ from torch.nn import attention, functional
 
 from tokenmill.kernels.checks import LibraryCheck, passes
 
-__all__ = ["flash_checks"]
+__all__ = ["choose_flash", "flash_checks"]
 
 _MODULES = {"FA3": "flash_attn_interface", "FA4": "flash_attn.cute"}
 _VERSIONS = {9: ("FA3", "FA4"), 10: ("FA4",)}
