@@ -70,3 +70,16 @@ def test_an_array_samples_for_the_trainer(tmp_path):
     assert records()[0]["samples"] == alone[0]["samples"]
     assert records()[-1]["log_ratio"] > 1e-3 > alone[-1]["log_ratio"]
     assert tokenmill("chat", tmp_path / "run", "--max-new-tokens", "4", text="say river\n").strip()
+
+
+@pytest.mark.slow
+def test_the_trainer_ends_when_vllm_cannot_start(tmp_path):
+    settings = ["policy.config.rollouts.sampler=vllm", f"rollouts.config.vllm.command={tmp_path}/vllm"]
+    settings += [
+        f"{job}.resources+={{gpus: 0, cpus: 1, memory_bytes: 2e9}}" for job in ("policy", "rollouts")
+    ]
+    words = [*small_recipe("verifiable-rewards", tmp_path, "policy"), "--run-dir", tmp_path / "run"]
+    words += ["--executor=processes", "--workers=2", *(f"--set=jobs.{each}" for each in settings)]
+    printed = " ".join(CliRunner().invoke(app, list(map(str, words))).output.split())
+    assert "install vLLM" in printed
+    assert "the array that samples has failed" in printed

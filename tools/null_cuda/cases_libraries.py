@@ -125,6 +125,6 @@ def flash_choice() -> Rows:
         query = torch.ones(1, 2, 20, head_dim, dtype=torch.bfloat16, device=GPU, requires_grad=True)
         output = attention(query, query, query, mask)
         module.reset_mock()
-        output.backward(output)
+        torch.autograd.grad(output, query, output)
         found = current_flash_attention_impl() == "FA4", module._flash_attn_bwd.called
         yield new_row(f"{when}, head dim {head_dim}", found.count(not is_used), "errors", at_most=0)

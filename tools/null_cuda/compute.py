@@ -136,6 +136,7 @@ def _twice(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     results = [] if schema.is_mutable else _on_host(_tensors(out))
 
     def step() -> None:
+        values: Sequence[Tensor]
         if func._overloadname.startswith("dtype") and func.overloadpacket.__name__ in ("mm", "addmm"):
             # The CPU has no out_dtype, but products of 16-bit numbers are exact in float32.
             values = [func.overloadpacket(*(each.float() for each in _tensors(host_args)), **host_kwargs)]

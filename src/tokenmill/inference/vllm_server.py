@@ -145,7 +145,8 @@ class VllmServer:
                     where=command,
                     expected=error.expected,
                     got=error.got,
-                    fix=f"see its output in the task's log; name the program with --set {key}.command=PATH, "
+                    fix=f"see its output in the task's log; install vLLM and name it with "
+                    f"--set {key}.command=PATH, "
                     f"or give it more time with --set {key}.start_seconds={2 * config.start_seconds:g}",
                 ) from error
 

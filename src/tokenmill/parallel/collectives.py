@@ -294,7 +294,7 @@ def _nccl_options(timeout: datetime.timedelta) -> Any:
 
     Otherwise a matmul that is launched next may fill the GPU first, and nothing overlaps (pytorch#143890).
     """
-    options = distributed.ProcessGroupNCCL.Options(is_high_priority_stream=True)  # type: ignore[attr-defined]  # torch exports it by *
+    options = distributed.ProcessGroupNCCL.Options(is_high_priority_stream=True)
     options._timeout = timeout
     return options
 

@@ -14,6 +14,7 @@ for the engine; the rounding of vLLM depends on the batches that it happens to f
 import contextlib
 import functools
 import math
+import shlex
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
@@ -59,6 +60,8 @@ __all__ = ["RolloutsConfig", "run"]
 _VERSION = "version"
 _FAILED_SECONDS = 120.0
 """Time that a trainer which has failed gets for its next attempt."""
+_CHECK_SECONDS = 10.0
+"""Time between two checks by a waiting trainer of whether its samplers have failed."""
 _SamplePart = Callable[[SampleRequest, int], list[Example]]
 """A policy that answers a part of a request, given by its number."""
 _LoadPolicy = Callable[[checkpoint.Checkpoint], _SamplePart]
@@ -67,6 +70,20 @@ _LoadPolicy = Callable[[checkpoint.Checkpoint], _SamplePart]
 def _pause(waited_seconds: float) -> None:
     """Sleep between two polls; a shared file system does not like to be asked often."""
     time.sleep(min(2.0, 0.02 + waited_seconds / 10))
+
+
+def _check_samplers(trainer_url: str, trainer: str) -> None:
+    """Raise JobError if every shard of the array that samples for a trainer has failed for good."""
+    run_url = trainer_url.rpartition("/jobs/")[0]
+    with contextlib.suppress(InputError):  # a trainer that is called without a run
+        for name, folder in folders_of(run_url).items():
+            has_failed = 0 < (folder.num_shards() or 0) <= len(folder.quarantined())
+            if has_failed and folder.job.config.get("trainer") == trainer:
+                raise JobError(
+                    "the array that samples has failed, so no answers will come",
+                    where=f"job {name}",
+                    fix=f"tokenmill explain {shlex.quote(run_url)} {name}",
+                )
 
 
 class _Folder:
@@ -138,9 +155,13 @@ class RolloutQueue:
             TaskStopped: the end was announced.
         """
         session, started = self._session, time.monotonic()
+        checked = started
         while missing := session.on_first(lambda: self._folder.missing(step)):
             if session.stop_requested():
                 raise TaskStopped
+            if self._is_first and time.monotonic() - checked > _CHECK_SECONDS:
+                _check_samplers(session.task.job_url, session.task.job.name)
+                checked = time.monotonic()
             if time.monotonic() - started > self._options.timeout_seconds:
                 raise JobError(
                     "the array that samples has not answered",

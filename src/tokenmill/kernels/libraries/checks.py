@@ -57,7 +57,7 @@ def passes(check: LibraryCheck, device: torch.device) -> bool:
     if _switch.is_assumed:
         return True
     is_gpu = device.type == "cuda"
-    if is_gpu and device.index is None:
+    if device == torch.device("cuda"):
         device = torch.device("cuda", torch.cuda.current_device())
     key = check.name, check.dtype, device
     if key not in _verdicts:
