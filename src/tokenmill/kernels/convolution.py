@@ -1,4 +1,4 @@
-"""The short convolution of Mamba-2 and Gated DeltaNet: causal, depthwise, and followed by SiLU.
+"""The short convolution of recurrent layers: causal, depthwise, and followed by SiLU.
 
     y_t = silu(bias + Σ_j weight_j x_{t - (W - 1 - j)})
 
