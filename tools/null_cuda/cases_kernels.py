@@ -130,7 +130,7 @@ class Sizes:
             ssd.ssd_triton(self.draw(1, 128, 4, head_dim), *rates, keys, keys)
         inputs = self.draw(1, 128, 256), self.draw(256, 1, 4)
         for bias, positions in ((None, None), (self.draw(256), torch.arange(128)[None])):
-            options = {"bias": bias, "before": None, "positions": positions}
+            options: dict[str, Any] = {"bias": bias, "before": None, "positions": positions}
             both_ways(functools.partial(convolution.causal_convolution_triton, **options), *inputs)
 
     def packed(self) -> None:
