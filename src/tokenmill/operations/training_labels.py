@@ -21,6 +21,8 @@ def progress_label(training: Mapping[str, Any]) -> str:
         texts.append(f"loss {training['loss']:.4g}")
     if training["tokens_per_second"]:
         texts.append(f"{si(round(training['tokens_per_second']))} tokens/s")
+    if training["step"] == training["num_steps"] and not training["checkpoint_step"]:
+        return ", ".join(texts)  # a short alignment writes only its result
     age = training["checkpoint_age_seconds"]
     saved = f"last checkpoint at step {training['checkpoint_step']:,}" + (
         "" if age is None else f", {duration(age)} ago"

@@ -88,7 +88,7 @@ def _row(name: str, run: RunSummary) -> list[object]:
         pill(run.state),
         join(progress, note(message) if message else ""),
         time_left(run),
-        run.loss_label,
+        tag("span.loss", run.loss_label) if run.loss_label and run.reward is None else run.loss_label,
         cost(run),
         units.moment(run.created),
     ]
