@@ -62,6 +62,8 @@ def _commands() -> Iterator[tuple[str, str, list[str]]]:
         text = (ROOT / f"docs/{page}.md").read_text().replace("\\\n", " ")
         for words in map(shlex.split, re.findall(r"^tokenmill (?:run|plan) .*gpus.*", text, re.MULTILINE)):
             overrides = [words[place + 1] for place, word in enumerate(words) if word == "--set"]
+            if any("vllm" in each for each in overrides):  # its servers cannot run on the stand-in
+                continue
             yield words[words.index("--run-dir") + 1].removeprefix("runs/"), words[2], overrides
 
 

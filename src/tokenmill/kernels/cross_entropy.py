@@ -107,7 +107,7 @@ def cross_entropy(
         Scalar in at least float32, equal on all ranks.
     """
     few = hidden.shape[0] * weight.shape[0] <= _cpu_chunk_values(weight.shape[0])
-    if rows is None and few and not hidden.is_cuda:
+    if rows is None and few and not hidden.is_cuda and claim_gradient is None:
         return cross_entropy_reference(hidden, weight, labels, z_loss=z_loss, soft_cap=soft_cap)
     return cross_entropy_fused(
         hidden, weight, labels, z_loss=z_loss, rows=rows, soft_cap=soft_cap, claim_gradient=claim_gradient
