@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,11 +18,12 @@ from typer.testing import CliRunner, Result
 
 from tokenmill import cli, storage
 from tokenmill.api.notifications import Notifier, NotifyOptions
+from tokenmill.errors import JobError
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import Driver
 from tokenmill.executors.control.driver_lock import lock_run
 from tokenmill.executors.events import Event, record_event
-from tokenmill.executors.run_state import recipe_status
+from tokenmill.executors.run_state import BEING_CANCELLED, recipe_status
 from tokenmill.executors.secrets import Redactor
 
 RECIPES = Path(__file__).parents[1] / "support"
@@ -259,6 +261,18 @@ def test_alerts_and_the_end_leave_while_the_folder_is_away(world, webhook, monke
         fail()
     assert texts(received) == ["away", "complete"]
     assert received[1]["failures"] == [str(outage)]
+
+
+def test_a_run_whose_cancelled_tasks_still_stop_has_not_failed(world, webhook):
+    url, received = webhook
+    assert run().exit_code == 0
+    notifier = Notifier("run", NotifyOptions(notify=[url]), LocalExecutor(), Redactor())
+    notifier.follow(
+        [replace(each, state="running", message=BEING_CANCELLED) for each in recipe_status("run")]
+    )
+    with pytest.raises(JobError), notifier:
+        raise JobError("the run is not complete")
+    assert received[-1]["state"] == "cancelled"
 
 
 def test_an_alert_neither_waits_for_a_hung_folder_nor_is_repeated_once_recorded(world, webhook, monkeypatch):

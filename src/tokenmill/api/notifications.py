@@ -19,7 +19,7 @@ from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.control.driver_lock import TakenOverError
 from tokenmill.executors.events import Event
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.run_state import JobStatus, read_run
+from tokenmill.executors.run_state import BEING_CANCELLED, JobStatus, read_run
 from tokenmill.executors.secrets import Redactor
 from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.alerts.relay import Relay
@@ -277,6 +277,11 @@ class Notifier:
             return
         from tokenmill.operations import notify
 
+        # A driver ends as soon as it has cancelled the tasks, before they have left the queue.
+        self._statuses = [
+            replace(status, state="cancelled") if status.message == BEING_CANCELLED else status
+            for status in self._statuses
+        ]
         state = self._state()
         failures = [
             f"{status.name}: {status.message or status.state}".replace("\n", " ")

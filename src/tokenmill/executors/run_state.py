@@ -50,6 +50,7 @@ __all__ = [
     "refuse_swept",
 ]
 
+BEING_CANCELLED = "it is being cancelled: its tasks have not stopped yet"
 State = Literal["waiting", "planned", "running", "complete", "failed", "cancelled", "stopped"]
 DRIVER_SILENCE_SECONDS = 20.0
 """Time without a heartbeat after which a driver whose process cannot be seen is presumed dead."""
@@ -315,7 +316,7 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueView | None)
 def _cancelled_state(activity: Activity) -> tuple[State, str]:
     """State and message of a job that a user has cancelled; it runs until its tasks have stopped."""
     if activity.kind == "running":
-        return "running", "it is being cancelled: its tasks have not stopped yet"
+        return "running", BEING_CANCELLED
     if activity.kind == "queued":
         return "cancelled", f"it will end as soon as it starts; still {activity.message}"
     return "cancelled", ""
