@@ -14,13 +14,14 @@ from tokenmill.models.transformer import Transformer
 def test_every_preset_is_a_model(name: str) -> None:
     config = preset(name, 1000)
     assert config.vocab_size == 1000
-    assert config.num_heads * config.head_dim == config.hidden_size
+    assert config.num_heads * config.head_dim == config.hidden_size * (2 if name == "qwen3-30b-a3b" else 1)
 
 
 @pytest.mark.parametrize(
     ("name", "vocab_size", "num_parameters"),
     [
         ("smollm2-135m", 49_152, 134_515_008),
+        ("qwen3-30b-a3b", 151_936, 30_532_122_624),
         ("smollm2-360m", 49_152, 361_821_120),
         ("llama-1b", 128_256, 1_235_814_400),
         ("llama-8b", 128_256, 8_030_261_248),

@@ -272,7 +272,10 @@ def _channel(target: str, mail: Mail, variable: Callable[[str], str]) -> Channel
             return _webhook(Path(rest).expanduser().read_text(encoding="utf-8-sig").strip(), target)
         except OSError as error:
             raise ConfigError(
-                "the file of a webhook cannot be read", where=target, got=error.strerror or str(error)
+                "the file of a webhook cannot be read",
+                fix="let this account read it, or name another: --notify file:PATH",
+                where=target,
+                got=error.strerror or str(error),
             ) from error
     if kind == "env":
         return _webhook(variable(rest), target)

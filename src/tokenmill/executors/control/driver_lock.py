@@ -187,5 +187,5 @@ def _locked_error(run_url: str, other: dict[str, Any]) -> IdentityError:
         "another driver works on this run",
         where=run_url,
         got=f"process {other['pid']} on {other['host']}",
-        fix="wait for it, or end that process and run this again",
+        fix="wait for it, or stop the run with `tokenmill cancel` and run this again",
     )

@@ -161,8 +161,8 @@ class _CostModel:
     def compute(self, operations: float, *, attention: bool = False) -> float:
         hardware = self.hardware
         share = hardware.attention_efficiency if attention else hardware.efficiency
-        if self.layout.has_gpu_savings:
-            operations *= _FAST_ATTENTION if attention else _FUSED_MATMULS
+        if self.layout.has_gpu_savings and share < 1:
+            share = min(1.0, share / (_FAST_ATTENTION if attention else _FUSED_MATMULS))
         return operations / (hardware.peak_flops[self._dtype] * share)
 
     def send(self, axis: str, num_bytes: float, messages: float = 1) -> float:
