@@ -50,7 +50,7 @@ MUTANTS = (
     Mutant(
         name="a row bias is added by every rank",
         file="parallel/tensor_parallel.py",
-        old="outputs = leave(functional.linear(inputs, self.weight), self._layout)\n"
+        old="outputs = leave(self._multiply(inputs, None), self._layout)\n"
         "        return outputs if self.bias is None else outputs + self.bias",
         new="return leave(functional.linear(inputs, self.weight, self.bias), self._layout)",
         tests=_parity("llama untied-tp"),
@@ -79,8 +79,8 @@ MUTANTS = (
     Mutant(
         name="experts are balanced over a batch",
         file="models/experts.py",
-        old="functional.one_hot(chosen_bsk.flatten(1), num_experts).sum(dim=1).to(share_bse.dtype)",
-        new="functional.one_hot(chosen_bsk.flatten(1), num_experts).sum(dim=1).to(share_bse.dtype)\n"
+        old="all_reduce(hits_be.to(share_bse.dtype), group)",
+        new="all_reduce(hits_be.to(share_bse.dtype), group)\n"
         "        hits_be = hits_be.mean(dim=0, keepdim=True).expand_as(hits_be).contiguous()",
         tests=("models/test_mixers.py::test_loss_and_every_gradient_equal_one_process[experts-dp]",),
     ),
