@@ -78,7 +78,7 @@ def test_the_trainer_ends_when_vllm_cannot_start(tmp_path):
     settings += [
         f"{job}.resources+={{gpus: 0, cpus: 1, memory_bytes: 2e9}}" for job in ("policy", "rollouts")
     ]
-    words = [*small_recipe("verifiable-rewards", tmp_path, "policy"), "--run-dir", tmp_path / "run"]
+    words = [*small_recipe("rlhf", tmp_path, "policy"), "--run-dir", tmp_path / "run"]
     words += ["--executor=processes", "--workers=2", *(f"--set=jobs.{each}" for each in settings)]
     printed = " ".join(CliRunner().invoke(app, list(map(str, words))).output.split())
     assert "install vLLM" in printed

@@ -79,7 +79,7 @@ def test_it_installs_once_and_again_when_the_pins_change(checkout: Path) -> None
 def test_the_larger_environment_serves_both(checkout: Path) -> None:
     assert run(checkout)[0] == 0
     assert run(checkout, "--all")[0] == 0
-    assert installs(checkout)[1].endswith("-e .[data,train,languages,gguf,serve,s3,mpi,classifiers,dev]")
+    assert installs(checkout)[1].endswith("-e .[data,train,languages,gguf,serve,s3,mpi,classifiers,fla,dev]")
     assert run(checkout) == (0, "")
     assert run(checkout, "--all") == (0, "")
     assert len(installs(checkout)) == 2

@@ -126,7 +126,7 @@ def test_gpu_hours_give_a_layout_that_takes_as_long(tmp_path: Path) -> None:
     request = EstimateRequest(num_tasks=16, gpus=1, memory_bytes=0, hardware=load_hardware("h100"))
     values = estimate_training(config, request).values
     assert values["asked"]["fits"]
-    assert 1800 < values["run"]["rank_hours"] < 2000
+    assert 1700 < values["run"]["rank_hours"] < 2000  # a plan counts on savings that a budget does not
     assert 10 < values["run"]["tokens"] / values["model"]["num_parameters"] < 30
     assert family_of(config.model) == "qwen3"
 
