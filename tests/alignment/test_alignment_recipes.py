@@ -76,7 +76,7 @@ def test_an_array_samples_for_the_trainer(tmp_path):
 def test_the_trainer_ends_when_vllm_cannot_start(tmp_path):
     settings = ["policy.config.rollouts.sampler=vllm", f"rollouts.config.vllm.command={tmp_path}/vllm"]
     settings += [
-        f"{job}.resources+={{gpus: 0, cpus: 1, memory_bytes: 2e9}}" for job in ("policy", "rollouts")
+        f"{job}.resources+={{gpus: 0, cpus: 1, memory_bytes: 2000000000}}" for job in ("policy", "rollouts")
     ]
     words = [*small_recipe("rlhf", tmp_path, "policy"), "--run-dir", tmp_path / "run"]
     words += ["--executor=processes", "--workers=2", *(f"--set=jobs.{each}" for each in settings)]
