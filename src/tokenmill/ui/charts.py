@@ -18,7 +18,7 @@ _MAX_IDLE_BYTES = 100_000_000
 """Memory for the rows of trainings that no page follows; a million steps take about as much."""
 _KEEP_SECONDS = 120.0
 """Time for which growing curves are kept whatever their size, since each poll would read them again."""
-_PARSE_SECONDS = 0.3
+_PARSE_SECONDS = 0.2
 """Time for the JSON lines of earlier releases in one request, after which the page shows what there is."""
 
 

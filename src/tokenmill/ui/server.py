@@ -15,6 +15,7 @@ from tokenmill.ui.app import make_app
 __all__ = ["serve_runs"]
 
 _USUAL_PORT = 8750
+_YOUNG_OBJECTS = 50_000
 
 
 def serve_runs(
@@ -42,7 +43,9 @@ def serve_runs(
     config = uvicorn.Config(
         app, log_level="error", ws="none", proxy_headers=False, timeout_graceful_shutdown=2
     )
-    gc.freeze()  # a page that reads thousands of records would have all modules scanned again and again
+    # While a page reads thousands of records, the collector would scan them and all modules again and again.
+    gc.freeze()
+    gc.set_threshold(_YOUNG_OBJECTS)
     with _listen(port) as listener, confined_to(folders), contextlib.suppress(KeyboardInterrupt):
         on_ready(listener.getsockname()[1])
         uvicorn.Server(config).run([listener])
