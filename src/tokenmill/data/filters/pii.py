@@ -149,10 +149,10 @@ class Pii(Filter):
         return None
 
     def _find_emails(self, text: str) -> Iterator[_Span]:
-        spans = emails(text)
         if self._config.version == 1:
-            return spans
-        return filter(None, (pii_rules.narrow_email(text, *span) for span in spans))
+            return emails(text)
+        text = pii_rules.mask_accents(text)
+        return filter(None, (pii_rules.narrow_email(text, *span) for span in emails(text)))
 
     def _find_ipv4(self, text: str) -> Iterator[_Span]:
         is_first = self._config.version == 1

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-__all__ = ["find_cards", "find_ipv4", "find_ipv6", "is_personal_in_code", "narrow_email"]
+__all__ = ["find_cards", "find_ipv4", "find_ipv6", "is_personal_in_code", "mask_accents", "narrow_email"]
 
 Span = tuple[int, int]
 _CONTEXT = 60
@@ -21,7 +21,10 @@ _FILE_TYPES = (
 )
 _NO_DOMAIN = re.compile(rf"(?:\.(?:{_FILE_TYPES})$|^v?\d+\.\d+[.-]|^\d(?:\.\d+)?x\.(?:mp|mov|zip)$)", re.I)
 _TO_TOP_LEVEL = re.compile(r".*\.(?:xn--[a-z0-9-]+|[a-z]{2,})", re.I)
-_TO_USUAL_TOP_LEVEL = re.compile(r".*\.(?:com|org|net|edu|gov)\b", re.I)
+_TO_USUAL_TOP_LEVEL = re.compile(
+    r".*\.(?:com|org|net|edu|gov)\b|[a-z].*\.(?![jt]s|[gx]z)[a-z]{2}(?=\.)", re.I
+)
+_ACCENTED = re.compile("[À-ÖØ-öø-ɏ]")
 _MAILBOX = re.compile(r"\w(?:[\w.%+-]|(?<=\w)'(?=\w))*\Z")
 _ROLES = re.compile(
     r"git|hg|svn|root|admin|ubuntu|pi|ec2-user|deploy|(?:host|post|web)master|info|support|contact|sales"
@@ -39,12 +42,14 @@ _GENERIC_TOP_LEVEL = re.compile(
     r"\.(?:[a-z]{2}|com|org|net|edu|gov|mil|int|info|biz|name|dev|app|xyz|email|online|tech|cloud|test)$",
     re.I,
 )
+_MATRIX = re.compile(r"^self\.|\.m[TH]$")
 _LOGIN = re.compile(r"(?:\b(?:ssh|scp|sftp|rsync) [^\n\"']*(?<!-C )|://[^\s?,\"<]*)\Z")
 
 _IPV4_TAIL = re.compile(r"\.[0-9]{1,3}\.[0-9]{1,3}\.[0-9]{1,3}(?![0-9]|\.[0-9])")
 _IPV4_HEAD = re.compile(r"(?<![0-9])(?<![0-9]\.)[0-9]{1,3}\Z")
 _VERSION_BEFORE = re.compile(
-    r"(?:(?:versions?|\b(?:ver|v|release|build|rev|revision|firmware|sections?|chapter|clause|oid|ec)|§)"
+    r"(?:(?:(?<!\bcon)versions?"
+    r"|\b(?:ver|v|release|build|rev|revision|firmware|sections?|chapter|clause|oid|ec)|§)"
     r"(?: is| was| number)?[ _:=.\"'>]{0,6}|[=~<>]="
     r"|(?<![\w./:])(?!contributions|ip/|whois|user|talk)[a-z]\w*/|[a-z](?<!ip)[_-]?)\Z",
     re.I,
@@ -52,6 +57,7 @@ _VERSION_BEFORE = re.compile(
 _VERSION_AFTER = re.compile(
     rf"[a-z_]|[-+](?:alpha|beta|rc|dev|snapshot|x64|x86)|\.(?:{_FILE_TYPES}|zip|msi)\b", re.I
 )
+_IP_LABEL = re.compile(r"\bip(?:[ -]add?resse?)?[ :=-]{0,3}\Z", re.I)
 _NETWORK = re.compile(
     r"\b(?:ips?|ipv4|addr|address(?:es)?|dns|host|ping|proxy|logged|connect\w*)\b|://\Z", re.I
 )
@@ -69,7 +75,8 @@ _MIN_IPV6_GROUPS = 3
 """With fewer it is a whole network, or a slice such as ``[2048::2]``."""
 
 _CARD = re.compile(
-    r"[2-6][0-9]{3}(?<![0-9A-Za-z_/+]....)(?<![0-9][.,-]....)"
+    r"[2-6][0-9]{3}(?<![0-9A-Za-z_/+]....)(?<![0-9][.-]....)"
+    r"(?:(?<![0-9],....)|(?=[0-9]{10,15},\w))"  # not after a decimal comma, but in a row of CSV
     r"(?:[0-9]{10,15}|([ \xa0-])(?:[0-9]{4}\1[0-9]{4}\1[0-9]{4}|[0-9]{6}\1[0-9]{4,5}))"
     r"(?![0-9A-Za-z_]|[.-][0-9A-Za-z])"
 )
@@ -95,6 +102,14 @@ _OTHER_NUMBER = re.compile(
 _NUMBER_BESIDE = re.compile(r"[\s,;|]+[0-9]{4}")
 _TEST_CARD = re.compile(r".*(?:(\d\d)\1\1|(\d{3})\2\2)|378282246310005|371449635398431")
 """The numbers that payment services publish for tests; nearly all repeat their digits."""
+
+
+def mask_accents(text: str) -> str:
+    """Return a text of equal length with ``x`` for each accented Latin letter, which an address may have.
+
+    Other scripts stay, since some of them put no space between a sentence and an address.
+    """
+    return _ACCENTED.sub("x", text) if "@" in text and not text.isascii() else text
 
 
 def narrow_email(text: str, start: int, end: int) -> Span | None:
@@ -125,10 +140,12 @@ def find_ipv4(text: str) -> Iterator[Span]:
 
 
 def _is_version(text: str, start: int, end: int) -> bool:
-    if _VERSION_BEFORE.search(text, max(0, start - 24), start) or _VERSION_AFTER.match(text, end):
-        return True
     parts = [int(part) for part in text[start:end].split(".")]
     if parts[2:] == [0, 0]:  # a version, or a whole network
+        return True
+    if _IP_LABEL.search(text, max(0, start - 24), start):
+        return False
+    if _VERSION_BEFORE.search(text, max(0, start - 24), start) or _VERSION_AFTER.match(text, end):
         return True
     # One address in 2,000 begins with three such numbers, and most versions do.
     is_small = max(parts[:3]) <= _MAX_VERSION_PART and not _RESOLVERS.fullmatch(text, start, end)
@@ -161,7 +178,7 @@ def find_cards(text: str) -> Iterator[Span]:
             continue
         start, end = match.span()
         before, after = _context(text, start, end)
-        if _OTHER_NUMBER.search(before):
+        if (other := _OTHER_NUMBER.search(before)) and not _CARD_CUE.search(other[0]):
             continue
         is_alone = not _NUMBER_BESIDE.match(text, end, end + _CONTEXT) and not _NUMBER_BESIDE.match(
             before[::-1]
@@ -187,9 +204,8 @@ def is_personal_in_code(kind: str, text: str, start: int, end: int) -> bool:
         if _ROLES.fullmatch(mailbox) or _IMPERSONAL_DOMAIN.search(domain) or _LOGIN.search(before):
             return False
         # ``x@self.weight`` is a product of matrices; an address under a rare domain is known by its quotes.
-        return after[:1] != "(" and bool(
-            _GENERIC_TOP_LEVEL.search(domain) or before.endswith(("<", '"', "'"))
-        )
+        is_product = after[:1] == "(" or _MATRIX.search(domain)
+        return not is_product and bool(_GENERIC_TOP_LEVEL.search(domain) or before.endswith(("<", '"', "'")))
     if kind == "addresses":
         line = text[max(0, start - 2 * _CONTEXT) : start].rpartition("\n")[2] + after.partition("\n")[0]
         return bool(_LOG_LINE.search(line)) and not _RESOLVERS.fullmatch(value)
