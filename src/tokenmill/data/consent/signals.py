@@ -24,13 +24,14 @@ DIRECTIVES = (*_AGAINST_AI, *_AGAINST_USE, "nosnippet", "noimageai")
 _OPT_OUTS = frozenset(_AGAINST_AI) | {
     f"{crawler}:{directive}" for crawler in AI_CRAWLERS for directive in (*_AGAINST_AI, *_AGAINST_USE)
 }
-_WITH_VALUE = re.compile(r"(?:max-[a-z-]{1,20}|unavailable_after)\s*+:\s*+[^\s,;]*")
-_WORD = re.compile(r"([\w*-]++)(?:/[\d.]++)?(\s*+:)?")
+_WITH_VALUE = re.compile(r"(?:max[-_][a-z_-]{1,20}|unavailable[-_]after)\s*+:\s*+[^\s,;]*")
+_WORD = re.compile(r"([\w*-]++)(?:/[\d.]++)?(\s*+:(?!\s*+-?\d))?")
+"""A directive, or a crawler's name and its colon. A colon before a number belongs to a setting or a time."""
 _FIELD = re.compile(
     rb"\n(x-robots-tag|tdm-reservation|tdm-policy|link)[ \t]*:(.*(?:\n[ \t].*)*)", re.IGNORECASE
 )
 _LINK = re.compile(r"""<([^<>]*+)>[^<]*?;\s*+rel\s*+=\s*+(?:"([^"<]*+)"|(\w+))""", re.IGNORECASE)
-_FOR_ALL = ("robots", "x-robots-tag", "*")
+_FOR_ALL = ("robots", "x-robots-tag", "*", "all")
 _TAG_NAMES = frozenset((*_FOR_ALL, *AI_CRAWLERS, "googlebot", "bingbot"))
 _Fields = Sequence[tuple[str, str]]
 
