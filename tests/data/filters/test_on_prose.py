@@ -46,6 +46,9 @@ WHOLE = {
     "prose on code": f"In JavaScript, rows[0] is {{}} at first.\n{CODE}",
     "signatures and options": f"heapq.heappush(heap, item)\n-n\n--dry-run\nsys.argv\nUsage:\n{CODE}",
     "lettered lists": "a. Cut\nb. Fold it along the line.\niv. Glue",
+    "lists with capitals": "A. Cut\nB. Fold it along the line.\nIV. Glue",
+    "code that begins an item": f"1. ```\n   a[0]\n   ```\n- ```sh\n  ls\n  ```\nThen:\n{CODE}",
+    "quoted code": f"> ```\n> a[0]\n>\n>   b\n> ```\nThen:\n{CODE}",
     "lists": "Steps:\n1. Wait\n  - until all are on board\n    - lorries\n2. Cast off and repeat step 1.",
 }
 

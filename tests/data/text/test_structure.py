@@ -74,3 +74,9 @@ def test_the_lines_of_any_text_add_up_to_it() -> None:
         prose = prose_of(Document(id="a", text="".join(rng.choices(marks, k=40))))
         assert all(first.end <= second.start for first, second in pairwise(prose.spans))
         assert "\n".join("".join(line.pieces) for line in prose.lines) == prose.source
+
+
+@pytest.mark.parametrize("stray", ["> ```\n> a", "- ```\n  a"])
+def test_a_fence_that_is_left_open_ends_with_its_item_or_quotation(stray):
+    text = f"{stray}\nProse.\n```\nb\n```"
+    assert [text[span.start : span.end] for span in find_spans(text)] == ["```\nb\n```"]

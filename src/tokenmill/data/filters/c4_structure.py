@@ -31,7 +31,7 @@ from tokenmill.data.text.structure import TABLES
 __all__ = ["StructuredC4"]
 
 _TOO_SHORT = (FEW_WORDS, NO_END)
-_NUMBER = r"(?:[0-9]{1,9}|[a-z]|[ivx]{2,7})[.)]"
+_NUMBER = r"(?:[0-9]{1,9}|[A-Za-z]|[ivx]{2,7}|[IVX]{2,7})[.)]"
 _ITEM = re.compile(rf"[ \t]*(?:[-*+]|{_NUMBER}) ")
 _ORDERED_OR_NESTED = re.compile(rf"\n(?:[ \t]+[-*+]|[ \t]*{_NUMBER}) ")
 _TERM = re.compile(r"\w\(|^--?\w|[^\W\d][_.][^\W\d]|::")

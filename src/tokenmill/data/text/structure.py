@@ -24,6 +24,9 @@ _MAX_ENVIRONMENT = 8000
 _TICKS = re.compile("`+")
 _OPENING_FENCE = re.compile(r"`{3,}[^`\n]*\n")
 _CLOSING_FENCE = re.compile(r"\n[ \t]*(`{3,})[ \t]*(?=\r?\n|\Z)")
+_CONTAINER = re.compile(r"^ *+(?:> *+|(?:[-*+]|[0-9]{1,9}[.)]) ++)++\Z", re.MULTILINE)
+"""The markers of quotations and list items at the beginning of a line."""
+_NEXT_LINE = re.compile(r"\n([^\r\n]*)\r?")
 _INLINE_CODE = re.compile(r"(`{1,8})[^`\n](?:[^\n]{0,2000}?[^`\n])??\1(?!`)")
 _QUOTATION = re.compile(r"`+[^'`]*[^'`\s]'+[.,;:)]? [^'`]*(?<=[ (])`+")
 """From one quotation in the style `this' to the beginning of the next."""
@@ -94,10 +97,29 @@ def _read_code(text: str, start: int) -> Span | int:
         fences = _CLOSING_FENCE.finditer(text, start)
         end = next((fence.end() for fence in fences if len(fence[1]) >= len(ticks[0])), 0)
         return Span(start, end, CODE, True) if end else _GIVE_UP
+    if _OPENING_FENCE.match(text, start) and (end := _find_nested_end(text, start, ticks[0])):
+        return Span(start, end, CODE, True)
     match = _INLINE_CODE.match(text, start)
     if not match or _QUOTATION.fullmatch(match[0]) or _APOSTROPHE.match(text, start):
         return ticks.end()
     return Span(start, match.end(), CODE, False)
+
+
+def _find_nested_end(text: str, start: int, fence: str) -> int:
+    """Return the end of fenced code that follows the marker of an item or a quotation; else 0."""
+    markers = _CONTAINER.search(text, max(0, start - _MAX_INDENT), start)
+    if not markers:
+        return 0
+    prefix = re.sub("[^>]", " ", markers[0])
+    for line in _NEXT_LINE.finditer(text, start):
+        if not line[1].ljust(len(prefix)).startswith(prefix):
+            break
+        rest = line[1][len(prefix) :].strip()
+        if rest.startswith(fence) and not rest.strip("`"):
+            return line.end(1)
+        if rest.startswith("```"):  # each further opening would search the same lines again
+            break
+    return 0
 
 
 def _read_table(text: str, start: int) -> Span | int:
