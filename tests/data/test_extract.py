@@ -197,3 +197,11 @@ def test_a_job_records_each_failure_with_its_url_and_reason(
     assert rejected[0]["metadata"]["offset"] > 0
     assert task.counters.values["extract/dropped/too_deep"] == 1
     assert task.counters.values["extract/dropped/no_text"] == 1
+
+
+def test_a_failure_of_fast_is_recorded(monkeypatch):
+    block = Extract(ExtractConfig(extractor="fast"))
+    monkeypatch.setattr(block, "_fast", int)
+    document = Document(id="a", text=PAGE)
+    assert block.judge(document) == "error_ValueError"
+    assert "invalid literal" in document.metadata["error"]

@@ -105,7 +105,12 @@ class Extract(Filter):
         """Our own parser takes linear time and cannot crash on a page, so it needs no child."""
         if reason := self._budget.size_breach(html):
             return Extraction(reason=reason, detail=f"{len(html)} characters, {html.count('<')} tags")
-        return Extraction(text=self._fast(html))
+        try:
+            return Extraction(text=self._fast(html))
+        except (ArithmeticError, LookupError, RecursionError, ValueError) as error:
+            # As with the other extractors, the page is counted under its error, and does not stop a dump.
+            kind = type(error).__name__
+            return Extraction(reason=f"error_{kind}", detail=f"{kind}: {error}"[:500])
 
     def _extract_in_child(self, html: str) -> Extraction:
         starts = self._worker.num_starts

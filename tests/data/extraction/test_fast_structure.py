@@ -35,6 +35,7 @@ def rendered(text):
         "span style='visibility:hidden'",
         "span style='position:absolute;left:-9999px'",
         "span class=sr-only",
+        "span class=u-visually-hidden",
         "span class=hidden",
         "noscript",
     ],
@@ -72,6 +73,8 @@ def test_a_text_that_is_hidden_as_a_whole_stays(tag):
         ("10<sup>6</sup> and 10<sup>&minus;3</sup>m", "10^6 and 10^{−3}m"),
         ("2<sup>2<sup>n</sup></sup>, x<sub>i+1</sub>, log<sub>2</sub>8", "2^{2^n}, x_{i+1}, log_{2}8"),
         ("H<sub>2</sub>O on the 4<sup>th</sup> for $19<sup>99</sup>", "H2O on the 4th for $19.99"),
+        ("World War I<sup>[4]</sup> in <a class=mark>1984</a><a class=mark>#</a>", "World War I in 1984"),
+        ("so <img class=latex alt='f(x) - sqrt(x)'>", "so $f(x) - sqrt(x)$"),
         ("3<sup>1</sup>&frasl;<sub>2</sub> cups", "3 1/2 cups"),
         ("1887<sup><a href=#n>4</a></sup>, 5<a href=#n><sup>6</sup></a> or 7<sup>[8]</sup>", "1887, 5 or 7"),
         ("use <code>row[0]</code> or <code>a`b</code><code></code>", "use `row[0]` or `` a`b ``"),
@@ -216,3 +219,7 @@ def test_the_weights_of_a_version_never_change(version, digest):
     paths = sorted((WEIGHTS / str(version)).iterdir())
     lines = [line for path in paths for line in path.read_bytes().splitlines() if not line.startswith(b"#")]
     assert hashlib.sha256(b"".join(lines)).hexdigest()[:16] == digest
+
+
+def test_a_label_stays_before_an_empty_paragraph():
+    assert written("<p>Ingredients:<p>&#8203;<p>Salt") == "Ingredients:\nSalt"

@@ -4,13 +4,14 @@ Every page of a crawl comes through here, and even one pass of a regular express
 percent of a recipe. So numpy finds the candidates, and only those are parsed.
 """
 
-import html
 import itertools
 import re
 from collections.abc import Iterator
 
 import numpy as np
 import numpy.typing as npt
+
+from tokenmill.data.extraction.fast.attributes import parse_attributes
 
 __all__ = ["Tag", "find_tags"]
 
@@ -25,7 +26,6 @@ _DIRECTIVE = re.compile(rb"no(?:ai|ml|image|index|ne|archive|cache|snippet)")
 _META_WORDS = (b"tdm-", b"licen", b".rights")
 _TAG = re.compile(rb"""<(meta|link|a)[\s/]((?:[^<>=]++|=\s*+(?:"[^"]*+"|'[^']*+')?+)*+)>""", re.IGNORECASE)
 _LINK_WORDS = re.compile(rb"""\brel\s*+=\s*+["']?[\w :-]{0,80}license|creativecommons\.org/""", re.IGNORECASE)
-_ATTRIBUTE = re.compile(r"""([^\s=/]++)(?:\s*+=\s*+(?:"([^"]*)"|'([^']*)'|(\S*)))?""")
 _INERT = re.compile(rb"<(!(?=--)|(?i:script|style|textarea)(?=[\s>])(?![^<>]*/>))")
 _INERT_ENDS = {b"!": re.compile(rb"--!?>")} | {
     name: re.compile(b"</(?i:%s)" % name) for name in (b"script", b"style", b"textarea")
@@ -42,10 +42,8 @@ def find_tags(page: bytes) -> Iterator[Tag]:
     for match in _find_candidates(page):
         position = _skip_inert(page, position, match.start())
         if position == match.start():
-            pairs = _ATTRIBUTE.findall(match[2].decode(errors="replace"))
-            # Reversed, since the first of two attributes of one name counts.
-            values = {name.lower(): html.unescape("".join(parts)).strip() for name, *parts in reversed(pairs)}
-            yield match[1].decode().lower(), values
+            values = parse_attributes(match[2])
+            yield match[1].decode().lower(), {name: value.strip() for name, value in values.items()}
             position = match.end()
 
 

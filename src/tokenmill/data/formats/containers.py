@@ -6,13 +6,12 @@ After damage, reading resumes at the next member or frame; a None block marks th
 
 import bz2
 import lzma
-import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, BinaryIO
 
 import zstandard
 
-from tokenmill.data.formats.members import Gzip, MemberReader, RecordMark, Zstd, find_member
+from tokenmill.data.formats.members import DAMAGE, Gzip, MemberReader, RecordMark, Zstd, find_member
 from tokenmill.data.formats.reading import ReadContext
 
 __all__: list[str] = []
@@ -152,7 +151,7 @@ def _gzip_blocks(file: BinaryIO, source: ReadContext) -> Blocks:
         try:
             while text := reader.read(BLOCK_BYTES):
                 yield text
-        except zlib.error as error:
+        except DAMAGE as error:
             source.fault("damaged", f"byte {reader.member}", str(error))
         else:
             if reader.is_cut_off:

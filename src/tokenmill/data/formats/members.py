@@ -9,12 +9,16 @@ dictionary of all others; RFC 1952; RFC 8878.
 
 import bisect
 import io
-import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, BinaryIO, Protocol
 
 import zstandard
+
+try:
+    from zlib_ng import zlib_ng as zlib  # it inflates twice as fast
+except ImportError:  # the base install reads gzip too
+    import zlib  # type: ignore[no-redef]
 
 __all__: list[str] = []
 

@@ -14,7 +14,7 @@ _MATH_END = re.compile(rb"</(?:m:|mml:)?math\s*>", re.IGNORECASE)
 _ANNOTATION = re.compile(r"annotation(?:\s[^<>]{0,60}tex(?!t)[^<>]{0,60})?>(\s*[^<\s][^<]*)</", re.IGNORECASE)
 _ONLY_TAGS = re.compile(rb"(?:\s|<[^<>]*>)*")
 _COMMENT = re.compile(r"(?<!\\)%[^\n%]*\n|%?\s?<!\[CDATA\[|%?\]\]>")
-_NO_FORMULA = re.compile(r"\.(?:png|gif|jpe?g|svg)$|^(?=.*[a-z]{4})[^\\^_=+<>{]*$")
+_NO_FORMULA = re.compile(r"\.(?:png|gif|jpe?g|svg)$|^(?=.*[a-z]{4}(?![a-z(]))[^\\^_=+<>{]*$")
 """The name of a file, or a description in words."""
 _WIKI_WRAPPER = re.compile(rb"<(span|div)\s[^<>]{0,80}mwe-math-mathml[^<>]{0,200}>")
 """Wikipedia hides its MathML, and shows an image that may have no ``alt``, or that a script loads."""

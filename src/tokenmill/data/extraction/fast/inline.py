@@ -21,6 +21,8 @@ _PRICE = re.compile(r"[$€£] ?[\d,]+$")
 _CHEMICAL = re.compile(r"[A-Z][a-z]?\)?$")
 _CITATION = re.compile(r"\[[^\]]*\]")
 _VARIABLE = re.compile(r"(?<![\w'’.])[^\W\d]$")
+_NAME_WITH_LETTER = re.compile(r"[A-Z][a-z]+ [IVX]$")
+"""As in World War I."""
 _WORDS = re.compile(r"[^\[]*[^\W\d]{5}")
 _LETTERS = frozenset(["st", "nd", "rd", "th", "er", "re", "ème", "nde", "TM", "SM"])
 """Ordinals and trade marks, which are raised but are no exponents."""
@@ -62,7 +64,8 @@ def _write_script(match: re.Match[str]) -> str:
     before = match.string[max(match.start() - 12, 0) : match.start()]
     after = space or match.string[match.end() : match.end() + 1]
     is_linked = chr(FOOTNOTE_MARK) in match[2]
-    is_footnote = is_linked or (_CITATION.fullmatch(script) and not _VARIABLE.search(before))
+    is_variable = _VARIABLE.search(before) and not _NAME_WITH_LETTER.search(before)
+    is_footnote = is_linked or (_CITATION.fullmatch(script) and not is_variable)
     if len(script) > _MAX_SCRIPT_CHARACTERS or (is_linked and _WORDS.match(script)):
         return f" {match[2]} "
     if is_raised and is_footnote:

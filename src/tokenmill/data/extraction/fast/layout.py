@@ -42,6 +42,7 @@ def write_text(page: ScannedPage, is_kept: npt.NDArray[np.bool_], lengths: Float
             parts[start] = text
     prose = np.flatnonzero(is_prose)
     lines = dict(zip(prose.tolist(), block_texts(page, prose), strict=True))
+    lines = {index: line for index, line in lines.items() if line}  # then only repeats are empty
     drop_repeats(page, lines)
     for index, line in lines.items():
         if line.startswith("```") and not line.strip("`").count("`"):  # it would open a fence

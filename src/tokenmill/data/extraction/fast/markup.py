@@ -60,7 +60,12 @@ _ITEMTYPE, _ALT, _SRC, _TYPE, _SCRIPT, _VISIBILITY, _WHITE_SPACE, _PRE, _MATH, _
 _NUMBERING = tuple(map(name_key, b"colspan rowspan start value reversed type".split()))
 _OFFSETS = tuple(map(name_key, b"left top text-indent margin-left".split()))
 _UNSEEN_CLASSES = tuple(map(name_key, b"hidden hide dnone".split()))
-_FOR_READERS = tuple(map(name_key, b"sr-only visually-hidden visuallyhidden screen-reader-text".split()))
+_FOR_READERS = tuple(
+    map(
+        name_key,
+        b"sr-only u-sr-only visually-hidden u-visually-hidden visuallyhidden screen-reader-text".split(),
+    )
+)
 _NOT_FOR_READERS = name_key(b"not-sr-only")
 _MAX_TYPE_BYTES = 60
 

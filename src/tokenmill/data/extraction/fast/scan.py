@@ -228,7 +228,8 @@ def _start_tag(data: Data, start: int, size: int, tree: PageTree, names: Names) 
 @compiled_inline
 def _correct_groups(data: Data, place: int, size: int, tag: int, style: int, groups: int) -> int:
     """Return an element's groups in view of its tag, and of its content from ``place`` on."""
-    if style in _NUMBER_CLASSES or (tag == _A and style in _ANCHOR_CLASSES):
+    is_anchor = tag == _A and style in _ANCHOR_CLASSES and not ord("0") <= data[place] <= ord("9")
+    if style in _NUMBER_CLASSES or is_anchor:
         groups |= _LINE_NUMBER
     if groups & _LINE_NUMBER and (tag == _OL or has_letters(data, place, size)):  # it is the code itself
         groups &= ~_LINE_NUMBER
