@@ -28,8 +28,10 @@ REPOSITORY = "datasets/team/corpus"
 LOAD = """
 import json, sys, datasets
 datasets.config.USE_PARQUET_EXPORT = False
-whole = list(datasets.load_dataset(sys.argv[1], split="train"))
-stream = list(datasets.load_dataset(sys.argv[1], split="train", streaming=True))
+exec(sys.argv[1].replace("streaming=True", "streaming=False"))
+whole = list(documents)
+exec(sys.argv[1])
+stream = list(documents)
 assert whole == stream
 print(json.dumps(whole))
 """
@@ -183,11 +185,28 @@ def test_an_upload_creates_the_repository_and_continues_after_a_refusal(
     ]
 
 
+def test_a_card_that_the_hub_refuses_stops_the_upload_before_it_begins(publish, writable):
+    uploads = []
+    writable.fault = lambda path, first: uploads.append(path) if "/lfs/" in path else None
+    publish(f"hf://{REPOSITORY}", "jobs.publish.config.licence=odcby", error='"license" must be one of')
+    assert (uploads, writable.commits) == ([], [])
+    publish(f"hf://{REPOSITORY}", "jobs.publish.config.licence=odc-by")
+    assert uploads
+    assert b"license: odc-by" in writable.files(REPOSITORY)["README.md"]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("on_hub", [False, True])
-def test_datasets_loads_and_streams_the_result(on_hub, publish, writable, tmp_path):
+@pytest.mark.parametrize("suffix", [None, "", "@v2", "/en/web", "@v2/en"])
+def test_datasets_loads_and_streams_the_result(suffix, publish, writable, tmp_path):
+    """Runs the card's own code, for a folder and for places in a repository."""
     publish(tmp_path / "out")
-    publish(f"hf://{REPOSITORY}")
+    card = (tmp_path / "out/README.md").read_text()
+    if suffix is not None:
+        for branch in ("main", "v2"):
+            writable.commit(REPOSITORY, {"train.jsonl": b'{"other": 1}'}, branch=branch)
+        publish(f"hf://{REPOSITORY}{suffix}")
+        files = writable.files(REPOSITORY, "v2" if "@" in suffix else "main")
+        [card] = [data.decode() for path, data in files.items() if path.endswith("README.md")]
     settings = {
         "HF_ENDPOINT": writable.url,
         "HF_HOME": str(tmp_path / "home"),
@@ -199,6 +218,6 @@ def test_datasets_loads_and_streams_the_result(on_hub, publish, writable, tmp_pa
         "HF_HUB_OFFLINE": "0",
         "HF_DATASETS_OFFLINE": "0",
     }
-    command = [sys.executable, "-c", LOAD, "team/corpus" if on_hub else str(tmp_path / "out")]
-    output = subprocess.check_output(command, env=os.environ | settings)
+    command = [sys.executable, "-c", LOAD, card.partition("```python")[2].partition("```")[0]]
+    output = subprocess.check_output(command, env=os.environ | settings, cwd=tmp_path)
     assert json.loads(output) == pq.read_table(tmp_path / "out/data").to_pylist()

@@ -7,16 +7,18 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote, unquote
 
 from lib.web_mock import HubMock, Reply
 
 _ACTION = re.compile(
-    r"(?:/api)?/(datasets/[^/]+/[^/]+?)(?:/(preupload|commit)/main|\.git/info/lfs/objects/batch)"
+    r"(?:/api)?/(datasets/[^/]+/[^/]+?)(?:/(preupload|commit)/([^/]+)|\.git/info/lfs/objects/batch)"
 )
+_LICENCES = ("apache-2.0", "mit", "cc-by-4.0", "odc-by", "other")
 
 
 class WritableHub(HubMock):
-    """A Hub that takes data sets on the branch ``main``, from a client with its ``token``.
+    """A Hub that takes data sets from a client with its ``token``.
 
     Attributes:
         created: repository -> whether it is private.
@@ -29,9 +31,9 @@ class WritableHub(HubMock):
         self.commits: list[list[str]] = []
         self._objects: dict[str, bytes] = {}
 
-    def files(self, repository: str) -> dict[str, bytes]:
-        """Return the files of the latest commit."""
-        top = self.root / repository / (self.root / repository / "main").read_text()
+    def files(self, repository: str, branch: str = "main") -> dict[str, bytes]:
+        """Return the files of a branch's latest commit."""
+        top = self.root / repository / (self.root / repository / quote(branch, safe="")).read_text()
         return {str(path.relative_to(top)): path.read_bytes() for path in top.rglob("*") if path.is_file()}
 
     def receive(self, target: str, headers: Mapping[str, str], body: bytes) -> Reply | None:
@@ -39,8 +41,9 @@ class WritableHub(HubMock):
         match = _ACTION.fullmatch(target)
         if target.startswith("/lfs/"):
             self._objects[hashlib.sha256(body).hexdigest()] = body
-        if target.startswith(("/lfs/", "/api/validate-yaml")):
             return _json({})
+        if target == "/api/validate-yaml":
+            return _validate_card(json.loads(body)["content"])
         if not match and target != "/api/repos/create":
             return None
         if headers.get("authorization") != f"Bearer {self.token}":
@@ -48,7 +51,7 @@ class WritableHub(HubMock):
         if not match:
             return self._create(json.loads(body))
         action = {"preupload": self._choose_modes, "commit": self._commit}.get(match[2], self._offer_uploads)
-        return self.fault(target, 0) or action(match[1], body)
+        return self.fault(target, 0) or action(match[1], unquote(match[3] or ""), body)
 
     def _create(self, asked: Mapping[str, Any]) -> Reply:
         repository = f"{asked['type']}s/{asked['organization']}/{asked['name']}"
@@ -58,8 +61,8 @@ class WritableHub(HubMock):
             self.commit(repository, {".gitattributes": b"*.parquet filter=lfs\n"})
         return _json({"url": f"{self.url}/{repository}"}, 409 if exists else 200)
 
-    def _choose_modes(self, repository: str, body: bytes) -> Reply:
-        files = self.files(repository)
+    def _choose_modes(self, repository: str, branch: str, body: bytes) -> Reply:
+        files = self.files(repository, branch)
         rows = []
         for path in (file["path"] for file in json.loads(body)["files"]):
             mode = "lfs" if path.endswith(".parquet") else "regular"
@@ -69,15 +72,15 @@ class WritableHub(HubMock):
             rows.append({"path": path, "uploadMode": mode, "shouldIgnore": False, "oid": oid})
         return _json({"files": rows})
 
-    def _offer_uploads(self, repository: str, body: bytes) -> Reply:
+    def _offer_uploads(self, repository: str, branch: str, body: bytes) -> Reply:
         objects = json.loads(body)["objects"]
         for item in objects:
             if item["oid"] not in self._objects:
                 item["actions"] = {"upload": {"href": f"{self.url}/lfs/{item['oid']}"}}
         return _json({"transfer": "basic", "objects": objects})
 
-    def _commit(self, repository: str, body: bytes) -> Reply:
-        files = self.files(repository)
+    def _commit(self, repository: str, branch: str, body: bytes) -> Reply:
+        files = self.files(repository, branch)
         changes = [json.loads(line) for line in body.splitlines()][1:]
         for kind, value in ((change["key"], change["value"]) for change in changes):
             if kind == "deletedFile":
@@ -88,8 +91,15 @@ class WritableHub(HubMock):
                     self._objects[value["oid"]] if is_large else base64.b64decode(value["content"])
                 )
         self.commits.append([change["value"]["path"] for change in changes])
-        commit = self.commit(repository, files)
+        commit = self.commit(repository, files, branch=branch)
         return _json({"commitUrl": f"{self.url}/{repository}/commit/{commit}", "commitOid": commit})
+
+
+def _validate_card(card: str) -> Reply:
+    match = re.search(r"^license: (.*)", card, re.MULTILINE)
+    if match and match[1] not in _LICENCES:
+        return _json({"errors": [{"message": f'"license" must be one of [{", ".join(_LICENCES)}]'}]}, 400)
+    return _json({})
 
 
 def _json(value: object, status: int = 200) -> Reply:

@@ -53,6 +53,8 @@ class HubUpload:
         self, files: Mapping[str, str], card: bytes, stale: Sequence[str], report: Callable[[int], None]
     ) -> None:
         """Commit files (path -> URL). The last commit also removes the stale ones and adds the card."""
+        if not self._prefix:  # the Hub reads no metadata from a card in a subfolder
+            self._validate_card(card)
         add = self._library.CommitOperationAdd
         paths = list(files)
         for start in range(0, len(paths), FILES_PER_COMMIT):
@@ -68,6 +70,27 @@ class HubUpload:
                 with self._explained():
                     self._api.create_commit(self.name, changes, commit_message=message, **self._options)
             report(done)
+
+    def _validate_card(self, card: bytes) -> None:
+        """Ask the Hub now, or it would refuse the card only after all data has been sent."""
+        # The library's DatasetCard.validate sends no token.
+        client = self._library.utils
+        with self._explained():
+            response = client.get_session().post(
+                f"{self._api.endpoint}/api/validate-yaml",
+                json={"content": card.decode(), "repoType": "dataset"},
+                headers=client.build_hf_headers(),
+            )
+            if response.status_code == 400:
+                errors = response.json().get("errors", ())
+                raise InputError(
+                    "the Hub refuses the card's metadata, so nothing was uploaded",
+                    where=self._place.url,
+                    expected="values that the Hub knows, such as the licence odc-by",
+                    got="; ".join(str(error.get("message")) for error in errors) or response.text,
+                    fix="for a licence, run again with --set jobs.JOB.config.licence=IDENTIFIER",
+                )
+            client.hf_raise_for_status(response)
 
     @contextlib.contextmanager
     def _explained(self) -> Iterator[None]:

@@ -17,6 +17,7 @@ from tokenmill.data.publishing.history import History, PastJob, public_name
 from tokenmill.data.publishing.survey import Survey
 from tokenmill.executors.ports import entry_name
 from tokenmill.html import units
+from tokenmill.object_store.hub import HubPath
 from tokenmill.operations.funnel import blocks_of
 from tokenmill.operations.report_sections.consent import SIGNALS, count_dropped
 
@@ -62,6 +63,8 @@ class CardFacts:
 
     name: str
     """The argument of ``load_dataset``."""
+    hub_path: HubPath | None = None
+    """Branch and subfolder, if the destination is on the Hub."""
     title: str
     description: str
     licence: str
@@ -147,8 +150,20 @@ def _summary(facts: CardFacts) -> Iterator[str]:
         yield _escape(f"This card describes the split {facts.split}, not {', '.join(facts.other_splits)}.")
     yield (
         "```python\nfrom datasets import load_dataset\n\n"
-        f"documents = load_dataset({facts.name!r}, split={facts.split!r}, streaming=True)\n```"
+        f"documents = load_dataset({_load_arguments(facts)}, split={facts.split!r}, streaming=True)\n```"
     )
+
+
+def _load_arguments(facts: CardFacts) -> str:
+    """Return the arguments of ``load_dataset`` that say where the files are."""
+    place = facts.hub_path
+    if place and place.path:
+        # Given the repository's name, datasets would follow the top card, which describes other data.
+        files = {facts.split: f"{place.url}/data/{facts.split}-*"}
+        return f"'parquet', data_files={files!r}"
+    if place and place.revision:
+        return f"{facts.name!r}, revision={place.revision!r}"
+    return repr(facts.name)
 
 
 def _sources(history: History) -> Iterator[str]:

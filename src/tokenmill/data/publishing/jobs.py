@@ -19,6 +19,7 @@ from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.executors.run_state import folders_of
 from tokenmill.html import units
+from tokenmill.object_store.hub import HubPath
 from tokenmill.values import Place
 
 __all__ = ["DatasetPublishConfig", "SchemaConfig", "SurveyConfig", "run_publish", "run_schema", "run_survey"]
@@ -160,6 +161,7 @@ def _gather_facts(
     files = input_files(JobFolder(task.job_url).sources["dataset"], "dataset")
     return CardFacts(
         name=name,
+        hub_path=HubPath.of(config.folder) if storage.is_hub(config.folder) else None,
         title=config.title or name.rpartition("/")[2],
         description=config.description,
         licence=config.licence.lower(),
