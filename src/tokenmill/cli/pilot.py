@@ -17,7 +17,13 @@ from tokenmill.executors.job import Job, Recipe
 from tokenmill.html import units
 from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations.planning.pilot import measure, pilot_recipe
-from tokenmill.operations.planning.prediction import Prediction, Range, disk_warnings, predict
+from tokenmill.operations.planning.prediction import (
+    Prediction,
+    Range,
+    disk_warnings,
+    duplicate_warnings,
+    predict,
+)
 from tokenmill.operations.tables import print_table
 
 __all__ = ["pilot_url", "run_pilot", "show_prediction"]
@@ -63,7 +69,7 @@ def _is_training(job: Job) -> bool:
 def show_prediction(output: Output, found: Prediction, run_dir: str, placement: PlacementOptions) -> None:
     """Show a pilot's prediction by job, its totals, and warnings."""
     price = site_of(make_executor(placement, only_look=True)).core_hour_cost
-    warnings = disk_warnings(storage.absolute(run_dir), found)
+    warnings = disk_warnings(storage.absolute(run_dir), found) + duplicate_warnings(found)
     totals = {
         "core_hours": found.core_hours,
         "cost": found.core_hours.times(price),

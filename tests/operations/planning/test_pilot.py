@@ -11,7 +11,7 @@ import pytest
 import typer.testing
 import yaml
 
-from tokenmill import recipes
+from tokenmill import recipes, storage
 from tokenmill.cli import app
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.graph import lay_out
@@ -195,3 +195,22 @@ def test_the_range_holds_for_dumps_of_the_same_texts(suffix, is_shuffled, share,
         kept = factor.times(len(counts) * scale)
         assert round(kept.low) <= 20_000 <= round(kept.high), num_dumps
         assert share < 0.05 or kept.low > 20_000 / 5, num_dumps
+
+
+@pytest.mark.parametrize(("num_dumps", "share", "is_off"), [(4, 0.05, True), (1, 0.2, False)])
+def test_a_warning_says_when_duplicates_may_make_the_estimate_far_too_high(
+    num_dumps, share, is_off, tmp_path
+):
+    shipped = yaml.safe_load(storage.read_text(recipes.find_recipe("chat-model")))["jobs"]
+    jobs = {"clean": {"entry": PIPELINE, "inputs": {"source": "text"}}}
+    jobs |= {name: shipped[name] for name in ("signatures", "buckets", "clusters", "dedup")}
+    words = options(tmp_path, jobs, 0)
+    rng = random.Random(0)
+    texts = ["".join(rng.choices("abcdefgh  ", k=200)) for _ in range(1500)] * num_dumps
+    rng.shuffle(texts)
+    (tmp_path / "text.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    result = invoke("plan", *words, "--pilot-share", share, "--json")
+    found = json.loads(result.stdout)
+    assert (found["jobs"][-1]["documents"]["expected"] > 2 * 1500) == is_off
+    assert len(found["warnings"]) == is_off
+    assert ("how much the job dedup keeps" in result.stderr) == is_off

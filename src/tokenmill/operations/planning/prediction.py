@@ -18,7 +18,7 @@ from tokenmill.executors.quota.intermediates import releases, with_release
 from tokenmill.html import units
 from tokenmill.operations.planning.pilot import Measurement
 
-__all__ = ["JobPrediction", "Prediction", "Range", "disk_warnings", "predict"]
+__all__ = ["JobPrediction", "Prediction", "Range", "disk_warnings", "duplicate_warnings", "predict"]
 
 _MIN_YIELD_ERROR = 0.1
 """Smallest relative error of bytes written: a sample's spread hides that small files compress worse."""
@@ -26,6 +26,8 @@ _MIN_TIME_ERROR = 0.2
 """Smallest relative error of a time: a sample's spread hides that nodes differ, and slow down when full."""
 _WORKLOAD_ERROR = 3.0
 """Factor by which a declared workload may be wrong."""
+_MAX_DEDUP_ERROR = 2.0
+"""Factor by which unseen duplicates may make a prediction too high without a warning."""
 
 
 class Range(NamedTuple):
@@ -70,6 +72,8 @@ class JobPrediction:
     tokens: Range
     growth: Range
     """Ratio of the job's output to its output in the pilot, for ports that grow with the input."""
+    dedup_error: float = 1.0
+    """Factor by which duplicates that the sample lacks may make the expected output too high."""
 
     @property
     def stored_bytes(self) -> Range:
@@ -146,13 +150,13 @@ def _predict_jobs(
             is_all = math.isclose(scale.expected, 1.0)
             spread = _ONE if is_all else _within(max(sample.yield_error, _MIN_YIELD_ERROR))
         clusters = sum(measured[other].clusters for other in node.parents)
-        spread = spread.times(
-            _dedup_factor(job.workload or Workload(), sample, scale.expected, clusters, num_windows)
-        )
+        kept = _dedup_factor(job.workload or Workload(), sample, scale.expected, clusters, num_windows)
         num_bytes = scale.expected * sample.input_bytes
         num_shards = size.num_shards if size.is_exact else expected_shards(job, num_bytes)
         size = replace(size, input_bytes=num_bytes, num_shards=num_shards)
-        found[name] = _predict_job(job, sample, size, scale, spread, num_tasks_of(job, num_shards, executor))
+        tasks = num_tasks_of(job, num_shards, executor)
+        predicted = _predict_job(job, sample, size, scale, spread.times(kept), tasks)
+        found[name] = replace(predicted, dedup_error=kept.expected / kept.low)
     return found
 
 
@@ -288,6 +292,22 @@ def _peak_bytes(jobs: Mapping[str, JobPrediction], readers: Mapping[tuple[str, s
             key: size for key, size in held.items() if key not in readers or not done >= set(readers[key])
         }
     return _maximum(peaks)
+
+
+def duplicate_warnings(found: Prediction) -> list[str]:
+    """Return a warning for each deduplication whose yield the sample leaves open.
+
+    A few documents with many copies, and all documents with a few, put equally many pairs into a small
+    sample. So no single estimate suits both.
+    """
+    return [
+        f"the sample is too small to tell how much the job {name} keeps: documents and tokens from there on "
+        f"may be up to {job.dedup_error:,.1f} times too high. They assume that most documents have no copy; "
+        "if most have, as in several dumps of the same sites, plan with the low end, "
+        f"{units.counted(round(job.documents.low), 'document')}. A larger --pilot-share narrows the range"
+        for name, job in found.jobs.items()
+        if job.dedup_error > _MAX_DEDUP_ERROR
+    ]
 
 
 def disk_warnings(run_url: str, found: Prediction) -> list[str]:
