@@ -18,7 +18,7 @@ from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.secrets import Redactor
 from tokenmill.html import page, svg, units
 from tokenmill.operations import cost, report
-from tokenmill.operations.report_page import html_page
+from tokenmill.operations.report_page import _leading_parts, html_page
 from tokenmill.telemetry import Report
 
 HOSTILE = "</style><script>alert('x')</script> & \"quotes\" <img src=x onerror=y>"
@@ -135,6 +135,17 @@ def test_a_complete_run(recipe, tmp_path):
     for kind, unlabelled in (("funnel", 1), ("usage", 0)):  # phones hide table heads, so cells have labels
         row = re.findall(rf'<table class="{kind}">.*?<tbody><tr>(.*?)</tr>', text)[0]
         assert row.count("<td") == row.count("<td data-label=") + unlabelled > 1
+
+
+def test_a_data_run_begins_with_its_funnel_and_opt_outs(recipe, tmp_path):
+    run_recipe(recipe(), str(tmp_path / "run"), LocalExecutor())
+    report.write_report(str(tmp_path / "run"))
+    value = storage.read_json(str(tmp_path / "run/report.json"))
+    value["jobs"][0]["counters"]["read/consent/pages"] = 64
+    marks = ["documents after the job", "From documents to results", ">Opt-outs<", 'id="results"']
+    assert re.findall("|".join(marks), look_at(html_page(value))) == marks
+    value["jobs"][1]["training"] = {"step": 1, "num_steps": 1, "loss": 1.0}
+    assert list(_leading_parts(value)) == ["Results", "Data"]
 
 
 def test_a_failed_run_shows_the_error_and_the_end_of_the_log(recipe, tmp_path):

@@ -1,4 +1,4 @@
-"""``report.html`` of a run: results, then data, then the scheduler, then each job."""
+"""``report.html`` of a run: results and data, then the scheduler, then each job."""
 
 from collections.abc import Mapping
 from html import escape
@@ -9,7 +9,7 @@ from tokenmill.html.page import page_section, whole_page
 from tokenmill.operations.report_sections.data import data_html
 from tokenmill.operations.report_sections.jobs import job_html
 from tokenmill.operations.report_sections.parts import PASSING_STATES, fact_list, pill
-from tokenmill.operations.report_sections.results import results_html
+from tokenmill.operations.report_sections.results import key_figures_html, opt_outs_html, results_html
 from tokenmill.operations.report_sections.scheduler import scheduler_html
 
 __all__: list[str] = []
@@ -21,8 +21,7 @@ def html_page(report: Mapping[str, Any]) -> str:
     """The page of a report, from the values of ``report.json``."""
     run = report["run"]
     parts = {
-        "Results": results_html(report),
-        "Data": data_html(report),
+        **_leading_parts(report),
         "Scheduler": scheduler_html(report),
         "Details": _details(report),
     }
@@ -35,6 +34,16 @@ def html_page(report: Mapping[str, Any]) -> str:
         f"<footer>tokenmill {escape(run['tokenmill'])}, {units.moment(run['reported'])}</footer>",
     ]
     return whole_page(f"{run['recipe']} · tokenmill report", body)
+
+
+def _leading_parts(report: Mapping[str, Any]) -> dict[str, str]:
+    """Return results and data by title. Data comes first in a run that has no training and no sweep."""
+    if not report["funnel"] or "sweep" in report or any(job.get("training") for job in report["jobs"]):
+        return {"Results": results_html(report), "Data": data_html(report)}
+    return {
+        "Data": key_figures_html(report) + data_html(report) + opt_outs_html(report),
+        "Results": results_html(report, with_summary=False),
+    }
 
 
 def _header(report: Mapping[str, Any]) -> str:

@@ -11,7 +11,7 @@ from tokenmill.operations.report_sections.parts import is_curve, tiles, training
 from tokenmill.operations.results import results_of
 from tokenmill.operations.training_labels import progress_label
 
-__all__ = ["results_html"]
+__all__ = ["key_figures_html", "opt_outs_html", "results_html"]
 
 _SIZE_TITLE = "Size of the model"
 _PRODUCT_PORTS = ("checkpoint", "adapter", "model", "tokenizer")
@@ -20,22 +20,38 @@ _MAX_OUTPUTS = 12
 _Job = Mapping[str, Any]
 
 
-def results_html(report: Mapping[str, Any], *, with_curves: bool = True) -> str:
-    """Return key figures, outputs, the curves of trainings, scores and samples; empty if there are none."""
-    jobs = [job for job in report["jobs"] if not job.get("is_swept")]  # the sweep's table has the others
+def results_html(report: Mapping[str, Any], *, with_curves: bool = True, with_summary: bool = True) -> str:
+    """Return key figures, outputs, the curves of trainings, scores and samples; empty if there are none.
+
+    ``with_summary=False`` leaves out key figures, outputs and opt-outs, for a page that has them elsewhere.
+    """
+    jobs = _list_shown_jobs(report)
     figures = _choose_figures(report["jobs"])
     sections = [
-        tiles([*_model_tiles(jobs), *_data_tiles(jobs, report["funnel"])]),
-        _outputs(jobs),
+        key_figures_html(report) if with_summary else "",
         page_section("Sweep", figure_grid(report["sweep"]["figures"])) if "sweep" in report else "",
         page_section("Training", "".join(map(_training, jobs))) if with_curves else "",
         page_section("Results", figure_grid([each for each in figures if each["kind"] != "texts"])),
-        page_section(
-            "Opt-outs", figure_grid([each for job in report["jobs"] for each in consent_figures(job)])
-        ),
+        opt_outs_html(report) if with_summary else "",
         page_section("Samples", figure_grid([each for each in figures if each["kind"] == "texts"])),
     ]
     return "".join(sections)
+
+
+def key_figures_html(report: Mapping[str, Any]) -> str:
+    """Return the tiles of key figures, and the list of outputs."""
+    jobs = _list_shown_jobs(report)
+    return tiles([*_model_tiles(jobs), *_data_tiles(jobs, report["funnel"])]) + _outputs(jobs)
+
+
+def opt_outs_html(report: Mapping[str, Any]) -> str:
+    """Return the section with each job's opt-outs; empty if no job reads pages or filters by consent."""
+    figures = [each for job in report["jobs"] for each in consent_figures(job)]
+    return page_section("Opt-outs", figure_grid(figures))
+
+
+def _list_shown_jobs(report: Mapping[str, Any]) -> list[_Job]:
+    return [job for job in report["jobs"] if not job.get("is_swept")]  # the sweep's table has the others
 
 
 def _model_tiles(jobs: Sequence[_Job]) -> list[tuple[str, str]]:
