@@ -15,7 +15,7 @@ def amount(name: str, num_bytes: float) -> TextAmount:
     return amount_of([InputFile(url=name, name=name, num_bytes=int(num_bytes))], 300.0)
 
 
-DATA_SET, DUMP = amount("a.parquet", 4e12), amount("a.warc.gz", 8e13)
+DATA_SET, DUMP = amount("a.parquet", 4e12), amount("CC-MAIN-0.warc.gz", 8e13)
 
 
 @pytest.mark.parametrize(
@@ -73,3 +73,15 @@ def test_a_subset_of_the_user_gets_no_second_option(tmp_path: Path):
     path = f"{tmp_path}#share=0.5"
     reading = reading_of({path: files_of_paths([path], "documents")}, {path: path}, 0.2)
     assert (reading.texts, reading.byte_share) == ((path,), 0.2)
+
+
+@pytest.mark.parametrize(
+    ("name", "num_bytes", "counted"),
+    [
+        ("manuals.html", 7.5e6, 366e3),
+        ("articles.warc.gz", 3.4e6, 108e3),
+        ("CC-MAIN-0.warc.gz", 8e13, 36e12 / 96),
+    ],
+)
+def test_the_estimate_for_pages_is_near_counts_of_real_ones(name, num_bytes, counted):
+    assert counted / 3 < amount(name, num_bytes).num_tokens < 1.25 * counted

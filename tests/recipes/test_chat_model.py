@@ -94,6 +94,13 @@ def test_given_values_stay(load: Load):
     assert jobs["examples"].config["max_tokens"] == 64
 
 
+def test_a_known_number_of_tokens_replaces_the_estimate(load: Load):
+    assert any("budget.text_tokens" in text for text in load().budget.warnings)
+    assert jobs_of(load("budget.text_tokens=4e5"))["size"].config["expected_tokens"] == 400_000
+    with pytest.raises(ConfigError, match="text_tokens"):
+        load("budget.text_tokens=-1")
+
+
 def test_a_tiny_budget_and_a_short_text_are_named(load: Load):
     assert any("too small" in text for text in load("budget.minutes=1").budget.warnings)
     assert any("text is short" in text for text in load("budget.hours=1").budget.warnings)

@@ -113,3 +113,14 @@ def test_an_override_of_the_new_recipe_does_not_make_an_earlier_run_begin_anew(e
         return
     with pytest.raises(ConfigError, match=r"(?s)earlier edition.*inputs\.robots_txt.*another --run-dir"):
         again("web", command)
+
+
+def test_a_chat_model_keeps_the_estimate_of_text_that_it_began_with(command):
+    Path("page.html").write_text("x" * 100_000)
+    overrides = [
+        "inputs.documents=page.html",
+        "inputs.conversations=in.jsonl",
+        NO_MODEL.replace("extract", "clean"),
+    ]
+    begun = begin("chat-model", overrides, 2)
+    assert again("chat-model", overrides) == begun != again("chat-model", overrides, "other")

@@ -1,10 +1,11 @@
 """Editions of recipes: a new run gets today's, and a run that has begun keeps its own (see ``upgrades``).
 
-An edition differs from the one before it in two ways:
+An edition differs from the one before it in up to three ways:
 
 - Shipped recipes have other jobs. Their last files of edition N are in ``configs/recipes/earlier/N``.
 - Options have other defaults. These are written into the jobs here, while the config classes keep the first
   default, because a stored job that lacks the option must still mean what it meant.
+- A budget estimates differently: from edition 3 on, pages that are not from Common Crawl give more text.
 """
 
 from collections.abc import Mapping
@@ -17,7 +18,7 @@ from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 
 __all__ = ["EDITION", "file_of_edition", "has_new_defaults", "write_new_defaults"]
 
-EDITION = 2
+EDITION = 3
 _TOKENIZE = "tokenmill.data.tokenize.run"
 
 
@@ -50,7 +51,9 @@ def write_new_defaults(draft: RecipeDraft) -> RecipeDraft:
 
 
 def has_new_defaults(recipe: Recipe) -> bool:
-    """Return whether ``write_new_defaults`` may have changed a recipe."""
+    """Return whether ``write_new_defaults`` or a budget's new estimate may have changed a recipe."""
+    if recipe.budget:
+        return True
     return any("sources_as_listed" in job.config or _find_versioned(job.config) for job in recipe.jobs)
 
 

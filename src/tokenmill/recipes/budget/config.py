@@ -4,7 +4,7 @@ import os
 from dataclasses import dataclass
 
 from tokenmill.errors import ConfigError
-from tokenmill.values import check_range
+from tokenmill.values import added, check_range
 
 __all__ = ["BudgetConfig"]
 
@@ -27,10 +27,13 @@ class BudgetConfig:
     """Kind of the GPUs: a file, or a name in configs/hardware; empty: h100."""
     cpus: int = 0
     """Cores of the whole run; 0: eight for each GPU, and without GPUs those of this machine."""
+    text_tokens: float = added(0.0)
+    """Tokens that the filters keep of all the documents; 0: estimated from the files' names and sizes."""
 
     def __post_init__(self) -> None:
         check_range(self, "minutes", "hours", above=0, finite=True)
         check_range(self, "gpus", "cpus", at_least=0)
+        check_range(self, "text_tokens", at_least=0, finite=True)
         if self.minutes and self.hours:
             raise ConfigError(
                 "two times are given",

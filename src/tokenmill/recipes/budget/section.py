@@ -85,7 +85,10 @@ def apply_budget(draft: RecipeDraft) -> RecipeDraft:
     listed = [file for each in files.values() for file in each]
     text = _ENOUGH_TEXT
     if files:
-        text = amount_of(listed, _page_seconds(draft.jobs[first], place.at("jobs", first)))
+        cost = _page_seconds(draft.jobs[first], place.at("jobs", first))
+        # The estimate sizes the jobs, so a run that has begun keeps that of its edition.
+        is_earlier = draft.edition in (1, 2)
+        text = amount_of(listed, cost, known_tokens=budget.text_tokens, as_common_crawl=is_earlier)
     split = split_budget(budget, text, _role_options(draft, size))
     reading = reading_of(files, urls, split.text_share) if files else Reading(texts=())
     sizes = _Sizes(budget, split, _num_benchmarks(draft.inputs.get(_ITEMS)))
@@ -370,5 +373,7 @@ class _Sizes:
                 f"--set budget.cpus={math.ceil(epochs * budget.num_cpus)}, or give a data set of text"
             )
         elif epochs > 4:
-            found.append(f"the text is short for the budget, so it is read about {epochs:.0f} times")
+            doubt = "; its amount is a guess from file sizes, which --set budget.text_tokens=TOKENS replaces"
+            warning = f"the text is short for the budget, so it is read about {epochs:.0f} times"
+            found.append(warning if budget.text_tokens else warning + doubt)
         return found

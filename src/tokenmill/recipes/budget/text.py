@@ -1,6 +1,6 @@
 """Tokens that files will give and the CPU time that they take, by their names and sizes; nothing is opened.
 
-The figures need be right only within a factor of two: the job ``size`` counts the real tokens.
+The figures are rough: the job ``size`` counts the real tokens, and ``budget.text_tokens`` replaces them.
 """
 
 import re
@@ -15,10 +15,14 @@ __all__ = ["Reading", "TextAmount", "amount_of", "reading_of", "rounded"]
 
 _COMPRESSED = re.compile(r"\.(gz|zst|xz|bz2|zip|tgz)$")
 _PAGES = re.compile(r"\.(warc|arc|html?|pdf)(\.\w+)?$")
+_COMMON_CRAWL = re.compile(r"cc-main-|commoncrawl", re.IGNORECASE)
 _WET = re.compile(r"\.wet(\.\w+)?$")
 # Tokens that the filters keep of a stored byte. FineWeb's first filters kept 36 trillion tokens of 96 dumps
 # of Common Crawl (arXiv 2406.17557), and a dump has about 80 TB.
 _OF_PAGES = 0.001
+# Pages that someone has collected are mostly wanted, unlike those of the whole web (docs/chat-model.md).
+# These rates are at the low side, since too high a rate would leave needed text unread.
+_OF_OWN_PAGES = {"warc": 0.005, "arc": 0.005, "htm": 0.02, "html": 0.02, "pdf": 0.01}
 _OF_WET = 0.03
 _OF_PARQUET = 0.35
 _OF_TEXT = 0.2
@@ -52,8 +56,17 @@ class Reading:
     """Share of their documents that is kept, if they cannot."""
 
 
-def amount_of(files: Sequence[InputFile], page_seconds_per_gb: float) -> TextAmount:
+def amount_of(
+    files: Sequence[InputFile],
+    page_seconds_per_gb: float,
+    *,
+    known_tokens: float = 0,
+    as_common_crawl: bool = False,
+) -> TextAmount:
     """Estimate the amount of text in files, given the CPU time of extracting a GB of compressed pages.
+
+    ``known_tokens`` replaces the estimate of the tokens. With ``as_common_crawl`` all pages are taken to
+    give as little text as those of Common Crawl.
 
     >>> round(amount_of([InputFile(url="a", name="a.parquet", num_bytes=10**9)], 300).num_tokens / 1e6)
     350
@@ -63,13 +76,15 @@ def amount_of(files: Sequence[InputFile], page_seconds_per_gb: float) -> TextAmo
     for file in files:
         name = file.name.lower().partition("?")[0]
         is_packed = _COMPRESSED.search(name) is not None
-        if _PAGES.search(name) and not _WET.search(name):
+        if (pages := _PAGES.search(name)) and not _WET.search(name):
             plain_bytes = file.num_bytes * (_PAGE_COMPRESSION if is_packed else 1)
-            tokens += _OF_PAGES * plain_bytes
+            is_whole_web = as_common_crawl or _COMMON_CRAWL.search(file.url)
+            tokens += (_OF_PAGES if is_whole_web else _OF_OWN_PAGES[pages[1]]) * plain_bytes
             seconds += page_seconds_per_gb * plain_bytes / _PAGE_COMPRESSION / 1e9
         else:
             rate = _OF_WET if _WET.search(name) else _OF_PARQUET if name.endswith(".parquet") else _OF_TEXT
             tokens += rate * file.num_bytes * (_TEXT_COMPRESSION if is_packed else 1)
+    tokens = known_tokens or tokens
     return TextAmount(
         num_bytes=sum(file.num_bytes for file in files),
         num_tokens=tokens,
