@@ -112,6 +112,19 @@ def test_chat_takes_the_sampling_of_the_model_unless_an_option_is_given() -> Non
     assert "temperature 9.0; ignored as unsupported or invalid: min_p 0.1, top_p 7" in own.stderr
 
 
+def test_generate_names_truncated_answers_and_the_way_to_another_sample() -> None:
+    asked = ("generate", "plain", "the", "--max-new-tokens=3")
+    greedy = invoke(*asked)
+    assert "[truncated at --max-new-tokens 3;" in greedy.stderr
+    assert greedy.stderr.endswith("for a sample: --temperature 0.8\n")
+    quiet = invoke(*asked, "--quiet")
+    assert (quiet.stdout, "sample" in quiet.stderr) == (greedy.stdout, False)
+    first = invoke(*asked, "--temperature=9")
+    assert invoke(*asked, "--temperature=9", *first.stderr.split()[-2:]).stdout != first.stdout
+    assert "[2 of 2 answers (no. 1, 2) truncated" in invoke(*asked, "the", "--json").stderr
+    assert "truncated" not in invoke(*asked, "--stop", greedy.stdout[0]).stderr
+
+
 def test_a_model_of_the_hub_needs_the_network_once(hub, monkeypatch) -> None:
     files = {path.name: path.read_bytes() for path in Path("plain").iterdir()}
     hub.commit("team/small", files | {"onnx/model.onnx": b"x", "pytorch_model.bin": b"x"})

@@ -200,6 +200,47 @@ def test_stop_new_chat_and_errors_leave_a_sound_history(browser: Any) -> None:
         assert page.locator(".user").all_inner_texts() == ["six", "seven"]
 
 
+def test_system_prompt_temperature_speed_and_regenerate(browser: Any) -> None:
+    model = PacedModel(family("qwen"))
+    with visit(browser, model, width=400) as page:
+        page.add_init_script("window.now = 0; performance.now = () => window.now")
+        page.reload()
+        expect(page.locator("#temperature")).to_have_attribute("placeholder", "0.7")
+        model.write("First answer", until="First")
+        assert send(page, "one")["temperature"] == 0.7
+        expect(page.locator(".answer")).to_have_text("First")
+        page.evaluate("window.now = 500")
+        model.write("First answer")
+        count = len(model._ids("First answer"))
+        expect(page.locator(".speed")).to_have_text(f"{count} tokens, {2 * (count - 1)}.0 tokens/s")
+
+        page.click("text=Settings")
+        page.fill("#system", "Be <b>brief</b>.")
+        page.fill("#temperature", "-1")
+        page.click("text=Settings")
+        page.click("text=Regenerate")
+        expect(page.locator("#temperature")).to_be_focused()
+        page.fill("#temperature", "0")
+        model.write("Second")
+        with page.expect_request("**/completions") as sent:
+            page.click("text=Regenerate")
+        assert sent.value.post_data_json["temperature"] == 0
+        assert sent.value.post_data_json["messages"] == [
+            {"role": "system", "content": "Be <b>brief</b>."},
+            {"role": "user", "content": "one"},
+        ]
+        expect(page.locator(".answer")).to_have_text("Second")
+
+        page.route("**/completions", lambda route: route.fulfill(status=429), times=1)
+        page.click("text=Regenerate")
+        expect(page.locator(".error")).to_contain_text("429")
+        expect(page.locator(".answer")).to_have_text("Second")
+        page.fill("#system", "")
+        assert history(page, "two") == ["one", "Second", "two"]
+        expect(page.locator(".again:visible")).to_have_count(1)
+        assert page.eval_on_selector("html", "part => part.scrollWidth - part.clientWidth") == 0
+
+
 def test_the_view_follows_an_answer_until_the_user_scrolls_up(browser: Any) -> None:
     model = PacedModel(family("qwen"))
     with visit(browser, model, width=400) as page:
@@ -236,6 +277,8 @@ def test_a_key_and_a_model_without_a_template(browser: Any) -> None:
         expect(page.locator(".note")).to_have_text("End of the text.")
         assert page.inner_text(".completion") == "Once upon a **time** ago."
         assert model.prompts[-1].endswith("Once upon a **time**")
+        page.click("text=Regenerate")
+        expect(page.locator(".completion")).to_have_text("Once upon ago.")
         long = {"data": {"text": "a" * (MAX_CHARACTERS + 1)}}
         assert page.request.post(f"{page.url}markdown", **long).status == 401
         long["headers"] = {"Authorization": "Bearer secret"}

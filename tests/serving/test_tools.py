@@ -14,6 +14,7 @@ from scripted_model import ScriptedBatcher
 from tokenmill.api.model import Model
 from tokenmill.api.model_options import TextOptions
 from tokenmill.cli import chat as chat_command
+from tokenmill.cli.conversation.session import Session
 from tokenmill.data.document import Document
 from tokenmill.inference.batch.backends import EngineBackend
 from tokenmill.inference.batch.config import BatchConfig
@@ -212,6 +213,9 @@ def test_the_terminal_shows_reasoning_apart(
 ) -> None:
     batcher: Any = ScriptedBatcher(family("qwen"), lambda prompt: f"{THOUGHT}Turn {prompt.count('user')}.")
     monkeypatch.setattr("sys.stdin", io.StringIO("A\nB\n/reset\nC\n"))
-    chat_command._talk(Model(batcher.model, batcher), Chat(()), TextOptions())
+    model = Model(batcher.model, batcher)
+    chat_command._answer_lines(
+        Session(model=model, chat=Chat(()), options=TextOptions(), context_tokens=4096)
+    )
     shown = capsys.readouterr()
     assert (shown.out, shown.err.count("Hm.\n\n")) == ("Turn 1.\nTurn 2.\nTurn 1.\n", 3)

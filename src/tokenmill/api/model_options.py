@@ -4,7 +4,6 @@ import contextlib
 import functools
 import os
 import sys
-import threading
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Annotated, Any
@@ -24,6 +23,7 @@ from tokenmill.inference.generation.sampling import Penalties, SamplingConfig
 from tokenmill.inference.loading import LoadedModel, load_model
 from tokenmill.inference.ranks.model_ranks import open_ranks
 from tokenmill.inference.speculative.drafts import load_draft
+from tokenmill.native.compiling import on_first_compile
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.devices import describe
 from tokenmill.tokens.chat.messages import Chat
@@ -33,7 +33,6 @@ __all__: list[str] = []
 
 SMALL_MODEL = 20_000_000
 """Parameters below which threads wait for each other longer than they compute."""
-_NOTICE_SECONDS = 4
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -105,6 +104,8 @@ class ModelLoadOptions:
         with contextlib.ExitStack() as stack:
             ranks = stack.enter_context(open_ranks(functools.partial(self._load_rank, place), config))
             print_origin(find_origin(place, ranks.model.url), output)
+            if self.compile:
+                print("starting torch.compile; the first start takes longest", file=sys.stderr)
             with compile_notice():
                 batcher = stack.enter_context(ranks.batcher(max_rows=min(max_rows, MAX_ROWS)))
             yield ranks.model, batcher
@@ -183,20 +184,23 @@ class TextOptions:
             missing["top_p"] = sys.float_info.min
         return replace(self, **missing)
 
-    def request(self, model: LoadedModel, name: str, prompt: str | Conversation | Chat) -> TextRequest:
-        """The request for a prompt."""
-        sampling = SamplingConfig(
+    def sampling(self) -> SamplingConfig:
+        """Return the options of the sampler, with a neutral value for each that was not given."""
+        return SamplingConfig(
             temperature=self.temperature or 0.0,
             top_k=self.top_k or 0,
             top_p=1.0 if self.top_p is None else self.top_p,
             seed=self.seed,
         )
+
+    def request(self, model: LoadedModel, name: str, prompt: str | Conversation | Chat) -> TextRequest:
+        """The request for a prompt."""
         penalties = Penalties(repetition=self.repetition_penalty or 1.0)
         return TextRequest(
             name=name,
             ids=prompt_ids(model.tokenizer, prompt),
             max_new_tokens=self.max_new_tokens,
-            sampling=sampling,
+            sampling=self.sampling(),
             penalties=penalties or None,
             stop_ids=model.tokenizer.special.stop_ids,
             is_over=stop_condition(model.tokenizer, self.stop or ()),
@@ -205,11 +209,7 @@ class TextOptions:
 
 @contextlib.contextmanager
 def compile_notice() -> Iterator[None]:
-    """Print a notice that kernels are being compiled, if the start of an engine takes long."""
+    """Print a notice when the block begins to compile a kernel that is not cached."""
     text = "compiling kernels for this machine; later starts are faster"
-    timer = threading.Timer(_NOTICE_SECONDS, print, [text], {"file": sys.stderr})
-    timer.start()
-    try:
+    with on_first_compile(lambda: print(text, file=sys.stderr, flush=True)):
         yield
-    finally:
-        timer.cancel()

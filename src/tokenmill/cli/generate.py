@@ -12,9 +12,10 @@ import typer
 from tokenmill.api.model import Model
 from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.cli.command import Output, command
+from tokenmill.cli.conversation.screen import for_stdout, print_note
 from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.errors import InputError
-from tokenmill.inference.generation.batching import Batcher
+from tokenmill.inference.generation.batching import Batcher, SequenceState
 from tokenmill.tokens.prompts import Conversation
 
 __all__ = ["ModelArgument"]
@@ -23,7 +24,7 @@ ModelArgument = Annotated[
     str,
     typer.Argument(
         metavar="MODEL",
-        help="A run, a checkpoint, a folder of Hugging Face, a GGUF file, or OWNER/NAME on the Hub.",
+        help="A run, a checkpoint, a Hugging Face folder, a GGUF file, or OWNER/NAME on the Hub.",
     ),
 ]
 TemplateOption = Annotated[
@@ -35,6 +36,7 @@ TemplateOption = Annotated[
     ),
 ]
 _HEAD_BYTES = 4096
+_MAX_NAMED = 8
 
 
 @command
@@ -60,28 +62,58 @@ def generate(
     if chat:
         inputs = [_message(prompt) if isinstance(prompt, str) else prompt for prompt in inputs]
     with model_options.open(model, output, max_rows=len(inputs)) as (loaded, batcher):
-        _print_answers(inputs, Model(loaded, batcher), text_options, output)
+        sequences = _print_answers(inputs, Model(loaded, batcher), text_options, output)
+        sys.stdout.flush()  # the notes come after the answers, also in one file
+        _print_truncated(sequences, batcher.max_tokens)
+        if not (output.quiet or output.json):
+            print_note(_describe_sampling(text_options), is_dim=True)
         _print_accepted(batcher, model_options)
 
 
 def _print_answers(
     inputs: Sequence[str | Conversation], model: Model, text_options: TextOptions, output: Output
-) -> None:
-    """Generate and print; a single answer is streamed."""
+) -> list[SequenceState]:
+    """Generate and print, and return the finished sequences; a single answer is streamed."""
+    sequences = [model.submit(prompt, text_options, str(index)) for index, prompt in enumerate(inputs)]
     if len(inputs) == 1 and not (output.json or output.quiet):
-        sequence = model.submit(inputs[0], text_options)
         if sys.stdout.isatty() and isinstance(inputs[0], str):
-            print(inputs[0], end="", flush=True)
-        for piece in model.follow(sequence, text_options):
-            print(piece, end="", flush=True)
+            print(for_stdout(inputs[0]), end="", flush=True)
+        for piece in model.follow(sequences[0], text_options):
+            print(for_stdout(piece), end="", flush=True)
         print()
-        return
+        return sequences
+    texts = ["".join(model.follow(sequence, text_options)) for sequence in sequences]
     results = [
-        {"prompt": prompt, "text": text, "finish_reason": finish_reason}
-        for prompt, (text, finish_reason) in zip(inputs, model.complete(inputs, text_options), strict=True)
+        {"prompt": prompt, "text": text, "finish_reason": sequence.finish_reason}
+        for prompt, text, sequence in zip(inputs, texts, sequences, strict=True)
     ]
-    quiet = "\n".join(str(item["text"]) for item in results)
-    output.show(results, lambda: _print_all(results), quiet=quiet)
+    output.show(results, lambda: _print_all(results), quiet=for_stdout("\n".join(texts)))
+    return sequences
+
+
+def _print_truncated(sequences: Sequence[SequenceState], context_tokens: int) -> None:
+    """Name the answers that the model has not ended, by the limit that ended them."""
+    by_cause: dict[str, list[str]] = {}
+    for number, sequence in enumerate(sequences, start=1):
+        if sequence.finish_reason != "length":
+            continue
+        cause = f"at --max-new-tokens {sequence.request.max_new_tokens}; raise it for more"
+        if sequence.num_tokens >= context_tokens:
+            cause = f"at the end of the context of {context_tokens:,} tokens"
+        by_cause.setdefault(cause, []).append(str(number))
+    for cause, numbers in by_cause.items():
+        shown = ", ".join(numbers[:_MAX_NAMED]) + (", ..." if numbers[_MAX_NAMED:] else "")
+        which = f"{len(numbers):,} of {len(sequences):,} answers (no. {shown}) " if sequences[1:] else ""
+        print_note(f"[{which}truncated {cause}]")
+
+
+def _describe_sampling(options: TextOptions) -> str:
+    """Return a line that says how to get another text."""
+    if options.top_k == 1:
+        return "--top-k 1 always gives this text; for a sample: --top-k 0 --temperature 0.8"
+    if not options.temperature:
+        return "greedy decoding always gives this text; for a sample: --temperature 0.8"
+    return f"sampled with seed {options.seed}; for another sample: --seed {options.seed + 1}"
 
 
 def _print_accepted(batcher: Batcher, options: ModelLoadOptions) -> None:
@@ -144,4 +176,4 @@ def _prompt_of(line: str, where: str) -> str | Conversation:
 def _print_all(results: Sequence[dict[str, Any]]) -> None:
     for item in results:
         prompt = item["prompt"] if isinstance(item["prompt"], str) else item["prompt"][-1]["content"]
-        print(f"--- {prompt}\n{item['text']}\n")
+        print(for_stdout(f"--- {prompt}\n{item['text']}\n"))

@@ -13,16 +13,28 @@ import hashlib
 import os
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from io import TextIOWrapper
 from pathlib import Path
 from typing import Any
 
-__all__ = ["ForkingCache"]
+__all__ = ["ForkingCache", "on_first_compile"]
 
 _LOCK = "compiling.lock"
 _is_child = threading.Event()
 """Set in a process that was started to compile."""
+_listeners: list[Callable[[], None]] = []
+
+
+@contextlib.contextmanager
+def on_first_compile(listener: Callable[[], None]) -> Iterator[None]:
+    """Call a function before the first child that the block starts for compiling."""
+    once = functools.cache(listener)
+    _listeners.append(once)
+    try:
+        yield
+    finally:
+        _listeners.remove(once)
 
 
 class ForkingCache:
@@ -78,6 +90,8 @@ def start_child(work: Callable[[], object]) -> int:
     The short-lived child blocks signals, so that it never runs the parent's handlers. It also freezes
     inherited objects, whose finalisers could release the parent's resources.
     """
+    for listener in _listeners:
+        listener()
     before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     child = os.fork()
     if child == 0:

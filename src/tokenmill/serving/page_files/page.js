@@ -1,6 +1,7 @@
 "use strict"
 const FALLBACK_SAMPLING = {temperature: 0.7, top_p: 0.95}
 const MAX_COMPLETION_TOKENS = 256
+const MIN_TIMED_MILLISECONDS = 10  // a quicker answer has arrived in one piece
 const sleep = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds))
 const at = (id) => document.getElementById(id)
 
@@ -35,8 +36,13 @@ async function request(path, body, signal) {
 
 const requestJson = async (...parts) => (await request(...parts)).json()
 
-// The first choice of each server-sent event, up to the one that ends the answer
-async function* choices(response) {
+// The first choice of each server-sent event of an answer; its length and speed go into the element `speed`.
+async function* choices(path, body, signal, speed) {
+  const chosen = at("temperature").value === "" ? {} : {temperature: at("temperature").valueAsNumber}
+  const options = {stream: true, stream_options: {include_usage: true}, ...sampling, ...chosen}
+  const response = await request(path, {...body, ...options}, signal)
+  let firstTokenAt
+  speed.textContent = ""
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader()
   for (let rest = ""; ;) {
     const part = await reader.read().catch(() => ({done: true}))
@@ -47,9 +53,19 @@ async function* choices(response) {
       if (line === "data: [DONE]") return
       const event = JSON.parse(line.slice("data: ".length))
       if (event.error) throw new Error(event.error.message)
-      if (event.choices.length) yield event.choices[0]
+      const [choice] = event.choices
+      if (choice?.text || choice?.delta?.content || choice?.delta?.reasoning) firstTokenAt ??= performance.now()
+      if (event.usage) speed.textContent = describeSpeed(event.usage.completion_tokens, performance.now() - firstTokenAt)
+      if (choice) yield choice
     }
   }
+}
+
+// The time counts from the first token, so it leaves out the queue and the prefill.
+function describeSpeed(numTokens, milliseconds) {
+  if (numTokens === 1) return "1 token"
+  const rate = milliseconds >= MIN_TIMED_MILLISECONDS ? `, ${(1000 * (numTokens - 1) / milliseconds).toFixed(1)} tokens/s` : ""
+  return `${numTokens} tokens${rate}`
 }
 
 // ---- Markdown
@@ -119,18 +135,32 @@ class MarkdownView {
 
 // ---- Turns: `generate` fills the turn and returns a note on its end; `text` is the answer so far
 
-class ChatTurn {
+class Turn {
   node = element("section", "turn")
   note = element("p", "note")
+  speed = element("span", "speed")
+  actions = element("div", "actions")
   text = ""
+  // The pair that the turn has added to `messages`
+  messages = []
+
+  constructor(prompt) {
+    this.prompt = prompt
+    const again = element("button", "again", "Regenerate")
+    again.onclick = () => mayRun() && regenerate(this)
+    this.actions.append(again, this.speed)
+  }
+}
+
+class ChatTurn extends Turn {
   #reasoning = element("details", "reasoning")
   #view = new MarkdownView()
 
   constructor(prompt) {
-    this.prompt = prompt
+    super(prompt)
     this.#reasoning.hidden = true
     this.#reasoning.append(element("summary", "", "Reasoning…"), element("div"))
-    this.node.append(element("div", "user", prompt), this.#reasoning, this.#view.node, this.note)
+    this.node.append(element("div", "user", prompt), this.#reasoning, this.#view.node, this.note, this.actions)
   }
 
   async generate(signal) {
@@ -138,8 +168,9 @@ class ChatTurn {
     const [summary, thoughts] = this.#reasoning.children
     let reason
     try {
-      const response = await request("v1/chat/completions", {messages: [...history, asked], stream: true, ...sampling}, signal)
-      for await (const {delta, finish_reason} of choices(response)) {
+      const system = at("system").value.trim() ? [{role: "system", content: at("system").value}] : []
+      const body = {messages: [...system, ...history, asked]}
+      for await (const {delta, finish_reason} of choices("v1/chat/completions", body, signal, this.speed)) {
         if (delta.reasoning) {
           thoughts.append(delta.reasoning)
           this.#reasoning.hidden = false
@@ -155,26 +186,25 @@ class ChatTurn {
       summary.textContent = "Reasoning"
       this.#view.finish()
       // many templates refuse roles that do not alternate
-      if (this.text.trim()) history.push(asked, {role: "assistant", content: this.text})
+      if (this.text.trim()) this.messages = [asked, {role: "assistant", content: this.text}]
       else this.text = ""
+      history.push(...this.messages)
     }
     return reason === "length" ? "The answer has reached the limit on tokens." : ""
   }
 }
 
-class CompletionTurn {
-  node = element("section", "turn")
-  note = element("p", "note")
-  text = ""
+class CompletionTurn extends Turn {
   #answer = element("span", "answer")
   #more = element("button", "more", "Continue")
 
   constructor(prompt) {
-    this.prompt = prompt
+    super(prompt)
     const box = element("div", "completion")
     box.append(element("span", "prompt", prompt), this.#answer)
-    this.#more.onclick = () => running || run(this)
-    this.node.append(box, this.note, this.#more)
+    this.#more.onclick = () => mayRun() && run(this)
+    this.actions.prepend(this.#more)
+    this.node.append(box, this.note, this.actions)
   }
 
   async generate(signal) {
@@ -184,7 +214,7 @@ class CompletionTurn {
     try {
       const {count, max_model_len} = await requestJson("tokenize", {prompt}, signal)
       const max_tokens = Math.max(1, Math.min(MAX_COMPLETION_TOKENS, max_model_len - count))
-      for await (const choice of choices(await request("v1/completions", {prompt, max_tokens, stream: true, ...sampling}, signal))) {
+      for await (const choice of choices("v1/completions", {prompt, max_tokens}, signal, this.speed)) {
         this.text += choice.text
         this.#answer.append(choice.text)
         reason = choice.finish_reason || reason
@@ -196,7 +226,29 @@ class CompletionTurn {
   }
 }
 
-async function run(turn) {
+function regenerate(old) {
+  const turn = new old.constructor(old.prompt)
+  messages.length -= old.messages.length
+  old.node.replaceWith(turn.node)
+  at("text").focus()
+  run(turn, () => {  // without a new answer the old one stays
+    messages.push(...old.messages)
+    old.note.replaceWith(old.note = turn.note)
+    turn.node.replaceWith(old.node)
+  })
+}
+
+function takeBack(turn) {
+  turn.node.classList.add("unanswered")
+  setText([turn.prompt, at("text").value].filter(Boolean).join("\n"))
+}
+
+function mayRun() {
+  if (!at("temperature").validity.valid) showSettings(true)
+  return !running && at("temperature").reportValidity()
+}
+
+async function run(turn, onNoAnswer = takeBack) {
   const controller = new AbortController()
   setRunning(controller)
   follows = true
@@ -212,9 +264,8 @@ async function run(turn) {
   if (running !== controller) return  // after New chat
   setRunning(null)
   if (turn.text) return
-  turn.node.classList.add("unanswered")
   turn.note.textContent ||= "The model gave no answer."
-  setText([turn.prompt, at("text").value].filter(Boolean).join("\n"))
+  onNoAnswer(turn)
 }
 
 function setRunning(controller) {
@@ -235,7 +286,7 @@ function fitText() {
 
 function send() {
   const text = at("text").value
-  if (running || !text.trim()) return
+  if (!text.trim() || !mayRun()) return
   const turn = at("mode").value === "chat" ? new ChatTurn(text.trim()) : new CompletionTurn(text)
   setText("")
   at("talk").querySelector(".unanswered")?.remove()
@@ -281,9 +332,15 @@ sizes.observe(at("talk"))
 
 // ---- Controls
 
+function showSettings(isShown) {
+  at("settings").hidden = !isShown
+  at("show-settings").ariaExpanded = String(isShown)
+}
+
 function showMode() {
   const isChat = at("mode").value === "chat"
   const why = at("mode").options[0].disabled ? "This model has no chat template. " : ""
+  at("system-field").hidden = !isChat
   at("text").placeholder = isChat ? "Write a message" : "Begin a text"
   at("hint").textContent = isChat
     ? "Enter sends a message; Shift+Enter begins a new line."
@@ -295,6 +352,7 @@ async function connect() {
   document.title = at("model").title = at("model").textContent = models.data[0].id
   const own = models.data[0].sampling_defaults || {}
   sampling = "temperature" in own ? {} : {...FALLBACK_SAMPLING, ...own}
+  at("temperature").placeholder = own.temperature ?? sampling.temperature
   at("mode").options[0].disabled = !tokenizer.chat_template
   if (!tokenizer.chat_template) at("mode").value = "completion"
   showMode()
@@ -315,6 +373,7 @@ at("text").onkeydown = (event) => {
   send()
 }
 at("reset").onclick = newChat
+at("show-settings").onclick = () => showSettings(at("settings").hidden)
 at("mode").onchange = showMode
 at("key-form").onsubmit = (event) => {
   event.preventDefault()

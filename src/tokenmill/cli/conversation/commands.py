@@ -1,0 +1,215 @@
+"""The slash commands of the chat, and the rules that tell them from messages."""
+
+import json
+import os
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, fields, replace
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.api.arguments import build_options
+from tokenmill.api.model_options import TextOptions
+from tokenmill.cli.conversation.saved import dump_conversation, read_conversation
+from tokenmill.cli.conversation.screen import print_note
+from tokenmill.cli.conversation.session import Session
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.html.units import counted
+from tokenmill.tokens.chat.messages import template_options
+from tokenmill.values import nearest, unknown
+
+__all__ = ["COMMANDS", "SETTINGS", "handle_input", "is_command", "is_open_block"]
+
+SETTINGS = ("system", *(item.name for item in fields(TextOptions)), "chat_template_kwargs")
+_QUOTES = '"""'
+_COMMAND = re.compile(r"(/[\w?-]*)(?:\s+|$)")
+"""A path such as /etc/hosts and a comment such as // do not match."""
+_SET_SYSTEM = re.compile(r"^/set\s+system\s+")
+_OLLAMA_COMMANDS = {"/?": "/help", "/bye": "/exit", "/clear": "/reset", "/show": "/set"}
+_OLLAMA_SETTINGS = {"num_predict": "max_new_tokens", "repeat_penalty": "repetition_penalty"}
+_KEYS = {
+    "Alt-Enter": f"begin a new line; or put several lines between {_QUOTES}",
+    "Up, Down, Ctrl-R": "recall and search earlier input",
+    "Tab": "complete a command, a setting or a file name",
+    "Ctrl-X Ctrl-E": "write the message in $EDITOR",
+    "Ctrl-C": "stop the answer, or drop what is typed",
+}
+
+
+def is_command(text: str) -> bool:
+    """Return whether an input is meant for the program and not for the model."""
+    return _COMMAND.match(text.lstrip(" ")) is not None
+
+
+def is_open_block(text: str) -> bool:
+    """Return whether an input begins with triple quotes that are not yet closed."""
+    block = _SET_SYSTEM.sub("", text)
+    return block.startswith(_QUOTES) and block.count(_QUOTES) % 2 == 1
+
+
+def handle_input(session: Session, text: str) -> None:
+    """Run a command, or answer a message.
+
+    Raises:
+        EOFError: the command ends the chat.
+        TokenmillError: the input is refused, and the session is as before.
+    """
+    if not is_command(text):
+        if message := _unquote(text):
+            session.answer(*session.submit(message))
+        return
+    word, *rest = text.strip().split(maxsplit=1)
+    command = COMMANDS.get(_OLLAMA_COMMANDS.get(word, word))
+    if command is None:
+        fix = f"{nearest(word, COMMANDS)} /help lists them; between {_QUOTES} it goes to the model"
+        raise ConfigError(f"unknown command {word}", fix=fix.strip())
+    if rest and not command.arguments:
+        raise ConfigError(f"{word} takes no argument", got=f"{rest[0]:.80}", fix=word)
+    command.run(session, "".join(rest))
+
+
+def _unquote(text: str) -> str:
+    """Return a text without triple quotes and blank lines around it; indentation stays."""
+    text = text.rstrip()
+    if text.startswith(_QUOTES) and text.endswith(_QUOTES):
+        text = text.removeprefix(_QUOTES).removesuffix(_QUOTES)
+    return re.sub(r"^\s*\n", "", text).rstrip()
+
+
+def _set(session: Session, arguments: str) -> None:
+    word, *rest = re.split(r"\s*=\s*|\s+", re.sub(r"^parameters?\b\s*", "", arguments), maxsplit=1)
+    name = _OLLAMA_SETTINGS.get(word, word.lstrip("-").replace("-", "_"))
+    if (word or rest) and name not in SETTINGS:
+        raise unknown("setting", word, SETTINGS, "/set")
+    if rest:
+        _change_setting(session, name, rest[0])
+    settings = _current_settings(session)
+    for each in [name] if name else SETTINGS:
+        print_note(f"{each} = {json.dumps(settings[each], ensure_ascii=False)}")
+
+
+def _change_setting(session: Session, name: str, text: str) -> None:
+    value = _parse_value(text)
+    if name == "system":
+        session.set_system(value if isinstance(value, str) else text)
+    elif name == "chat_template_kwargs":
+        session.chat = replace(session.chat, options=template_options(text))
+    else:
+        if name == "stop" and not isinstance(value, list):
+            value = [] if value == "" else [value if isinstance(value, str) else text]
+        session.options = _change_options(session.options, {name: value}, "/set")
+
+
+def _parse_value(text: str) -> Any:
+    """Return the value of JSON or of a number such as .5, and else the text."""
+    for parse in (json.loads, float):
+        try:
+            return parse(text)
+        except ValueError:
+            continue
+    return _unquote(text)
+
+
+def _change_options(options: TextOptions, changes: Mapping[str, Any], where: str) -> TextOptions:
+    known = asdict(options)
+    for name in changes:
+        if name not in known:
+            raise unknown("option", name, known, where)
+    changed = build_options(TextOptions, {**known, **changes}, where)
+    changed.sampling().check()
+    return changed
+
+
+def _current_settings(session: Session) -> dict[str, Any]:
+    options = session.options
+    return {
+        **asdict(options),
+        **asdict(options.sampling()),
+        "system": session.system,
+        "repetition_penalty": options.repetition_penalty or 1.0,
+        "stop": options.stop or [],
+        "chat_template_kwargs": session.chat.options,
+    }
+
+
+def _parse_path(text: str, command: str) -> str:
+    is_quoted = text.startswith(("'", '"')) and text.endswith(text[0])
+    if not (path := text[1:-1] if is_quoted else text) or "\n" in path:
+        raise InputError(f"{command} needs the name of one file", fix=f"{command} chat.jsonl")
+    return storage.absolute(os.path.expanduser(path))
+
+
+def _save(session: Session, arguments: str) -> None:
+    name = arguments.removeprefix("--force").removesuffix(" --force").strip()
+    path = _parse_path(name or session.file, "/save")
+    if not session.chat.messages:
+        raise InputError("the conversation has no message yet", fix="write one first")
+    is_forced = name != arguments
+    if path != session.file and not is_forced and storage.exists(path):
+        raise InputError("the file exists", where=path, fix=f"another name, or /save --force {name}")
+    storage.write_atomic(path, dump_conversation(session.chat, session.options))
+    session.file = path
+    print_note(f"saved {counted(len(session.chat.messages), 'message')}; to continue later: /load {path}")
+
+
+def _load(session: Session, arguments: str) -> None:
+    path = _parse_path(arguments, "/load")
+    chat, options, unused = read_conversation(path)
+    before = _current_settings(session)
+    session.options = _change_options(session.options, options, path)
+    session.chat = replace(chat, options={**session.chat.options, **chat.options})
+    session.file = "" if unused else path  # saving there would lose those keys
+    for message in chat.messages[-2:]:
+        print_note(f"{message.role}: {message.content}", is_dim=True)
+    ignored = f"; keys that are not used: {', '.join(unused)}" if unused else ""
+    print_note(f"loaded {counted(len(chat.messages), 'message')}{ignored}")
+    for name, value in _current_settings(session).items():
+        if value != before[name]:
+            _set(session, name)
+
+
+def _retry(session: Session, _: str) -> None:
+    before = session.chat
+    session.retry()
+    if session.chat == before and not session.options.temperature:
+        print_note("greedy decoding repeats its answer; for another: /set temperature 0.7")
+
+
+def _undo(session: Session, _: str) -> None:
+    session.undo()
+    print_note("removed the last message and its answer")
+
+
+def _reset(session: Session, _: str) -> None:
+    session.reset()
+    print_note("a new conversation begins, with the same settings")
+
+
+def _help(*_: object) -> None:
+    commands = {f"{name} {each.arguments}": each.summary for name, each in COMMANDS.items()}
+    width = max(map(len, commands | _KEYS))
+    tables = ("\n".join(f"  {key:<{width}}  {rows[key]}" for key in rows) for rows in (commands, _KEYS))
+    print_note("\n\n".join(tables))
+
+
+def _exit(*_: object) -> None:
+    raise EOFError
+
+
+@dataclass(frozen=True)
+class _Command:
+    run: Callable[[Session, str], None]
+    arguments: str
+    summary: str
+
+
+COMMANDS = {
+    "/set": _Command(_set, "[NAME VALUE]", "list the settings, or change one: /set temperature 0.7"),
+    "/retry": _Command(_retry, "", "generate the last answer again"),
+    "/undo": _Command(_undo, "", "remove the last message and its answer"),
+    "/reset": _Command(_reset, "", "begin a new conversation"),
+    "/save": _Command(_save, "FILE", "write the conversation and its settings as JSON"),
+    "/load": _Command(_load, "FILE", "continue a saved conversation"),
+    "/help": _Command(_help, "", "show this list"),
+    "/exit": _Command(_exit, "", "end the chat, as Ctrl-D does"),
+}

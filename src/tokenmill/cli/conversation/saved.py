@@ -1,0 +1,48 @@
+"""The file of a conversation: one line of JSON, which is also a row of data for fine-tuning."""
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.api.model_options import TextOptions
+from tokenmill.errors import FormatError
+from tokenmill.tokens.chat.messages import Chat
+
+__all__ = ["dump_conversation", "read_conversation"]
+
+_FORM = 'one JSON object {"messages": […], "options": {…}}, or a list of messages'
+
+
+def dump_conversation(chat: Chat, options: TextOptions) -> bytes:
+    """Return the content of the file."""
+    row = {
+        "messages": [message.as_dict() for message in chat.messages],
+        "tools": chat.tools,
+        "chat_template_kwargs": chat.options,
+        "options": asdict(options),
+    }
+    text = json.dumps({key: value for key, value in row.items() if value}, ensure_ascii=False)
+    return f"{text}\n".encode()
+
+
+def read_conversation(path: str) -> tuple[Chat, Mapping[str, Any], list[str]]:
+    """Return the conversation in a file, its sampling options, and the keys that have no meaning here.
+
+    Raises:
+        InputError: the file cannot be read, or a message is malformed.
+        FormatError: the file holds something else.
+    """
+    try:
+        value = json.loads(storage.read_text(path))
+    except (ValueError, RecursionError) as error:
+        raise FormatError("not a conversation", where=path, expected=_FORM, got=str(error)) from error
+    row = dict(value) if isinstance(value, dict) else {"messages": value}
+    options = row.pop("options", None) or {}
+    if not isinstance(row.get("messages"), list) or not isinstance(options, dict):
+        raise FormatError("not a conversation", where=path, expected=_FORM, got=f"{value!r:.100}")
+    parts = [row.pop(key, None) for key in ("messages", "tools", "chat_template_kwargs")]
+    unused = set(row)
+    chat = Chat.read(*parts, unused=unused)
+    return chat, options, sorted(unused)

@@ -1,0 +1,155 @@
+"""A conversation with a model: its messages and options, and the generation of the next answer."""
+
+import bisect
+import contextlib
+import time
+from dataclasses import dataclass, replace
+
+from tokenmill.api.model import Model, deferred_interrupt
+from tokenmill.api.model_options import TextOptions
+from tokenmill.cli.conversation.screen import AnswerPrinter, print_note
+from tokenmill.errors import ContextLengthError, InputError
+from tokenmill.html.units import counted
+from tokenmill.inference.generation.batching import SequenceState
+from tokenmill.tokens.chat.messages import Chat, Message
+from tokenmill.tokens.chat.parsing import reply_parser
+from tokenmill.tokens.prompts import prompt_ids
+
+__all__ = ["Session"]
+
+_MAX_RESERVED_SHARE = 0.25
+"""Share of the context that old messages must leave for an answer, however long that may become."""
+
+
+@dataclass(kw_only=True)
+class Session:
+    """The state of ``tokenmill chat``."""
+
+    model: Model
+    chat: Chat
+    options: TextOptions
+    context_tokens: int
+    """Maximum length of prompt and answer together."""
+    is_interactive: bool = False
+    """Whether a person types. A script gets an error for a full context, since it reads no notes."""
+    is_quiet: bool = False
+    file: str = ""
+    """The file that this conversation was last saved to or loaded from."""
+    _num_retries: int = 0
+
+    @property
+    def system(self) -> str:
+        """The system prompt; empty if there is none."""
+        return "".join(each.content for each in self.chat.messages[:1] if each.role == "system")
+
+    def set_system(self, text: str) -> None:
+        """Replace the system prompt; an empty text removes it."""
+        messages = self.chat.messages
+        rest = messages[1:] if messages and messages[0].role == "system" else messages
+        self.chat = replace(self.chat, messages=(Message("system", text), *rest) if text else rest)
+
+    def reset(self) -> None:
+        """Begin a new conversation with the same system prompt and options."""
+        self.chat = self.chat.first(1 if self.system else 0)
+        self.file = ""
+
+    def submit(self, text: str) -> tuple[Chat, SequenceState]:
+        """Queue a message; returns the arguments of ``answer``, until which the conversation is unchanged."""
+        asked = self.chat.then(Message("user", text))
+        prompt = self._fit(asked) if self.is_interactive else asked
+        return asked, self.model.submit(prompt, self.options, name=str(len(asked.messages)))
+
+    def retry(self) -> None:
+        """Replace the last answer by a new sample."""
+        asked = self.chat.first(self._find_last_question() + 1)
+        self._num_retries += 1
+        # The random numbers of a request depend on its name.
+        self.answer(asked, self.model.submit(self._fit(asked), self.options, f"retry {self._num_retries}"))
+
+    def undo(self) -> None:
+        """Remove the last message and its answer."""
+        self.chat = self.chat.first(self._find_last_question())
+
+    def _find_last_question(self) -> int:
+        if not (questions := _find_questions(self.chat)):
+            raise InputError("the conversation has no message yet", fix="write one first")
+        return questions[-1]
+
+    def answer(self, asked: Chat, sequence: SequenceState) -> None:
+        """Generate an answer, print it, and add it to the conversation; Ctrl-C stops it."""
+        parser = reply_parser(self.model.tokenizer, sequence.request.ids)
+        printer = AnswerPrinter()
+        arrivals: dict[int, float] = {}
+        pieces = self.model.follow(sequence, self.options)
+        with deferred_interrupt() as interrupted, contextlib.closing(pieces):
+            for piece in pieces:
+                if sequence.ids:
+                    arrivals.setdefault(len(sequence.ids), time.perf_counter())
+                printer.add(parser.add(piece))
+                if interrupted.is_set():
+                    break
+        printer.add(parser.finish())
+        printer.finish()
+        self.chat = asked.then(parser.reply.message)
+        if sequence.finish_reason == "length":
+            print_note(self._describe_truncation(sequence, is_reasoning=parser.is_reasoning))
+        elif interrupted.is_set():
+            print_note("[stopped]")
+        if self.is_interactive and not self.is_quiet:
+            used = f"context {sequence.num_tokens:,} of {self.context_tokens:,}"
+            print_note(f"{_describe_speed(arrivals)}, {used}", is_dim=True)
+
+    def _fit(self, asked: Chat) -> Chat:
+        """Return the conversation without as many of its oldest turns as leave room for an answer.
+
+        Raises:
+            ContextLengthError: the last message is too long even alone.
+        """
+        starts = _find_questions(asked)
+
+        def shorten(start: int) -> Chat:
+            return asked.first(starts[0]).then(*asked.messages[start:])
+
+        def count_free(start: int) -> int:
+            return self.context_tokens - len(prompt_ids(self.model.tokenizer, shorten(start)))
+
+        reserved = min(self.options.max_new_tokens, int(self.context_tokens * _MAX_RESERVED_SHARE))
+        if count_free(starts[0]) >= reserved:
+            return asked
+        start = starts[bisect.bisect_left(starts, reserved, hi=len(starts) - 1, key=count_free)]
+        if (num_free := count_free(start)) < 1:
+            raise ContextLengthError(
+                "the message does not fit into the context, and was not sent",
+                expected=f"at most {self.context_tokens - 1:,} tokens, with template and system prompt",
+                got=f"{self.context_tokens - num_free:,} tokens",
+                fix="press Up, and shorten it",
+            )
+        if start > starts[0]:
+            dropped = counted(start - starts[0], "message")
+            print_note(f"[the context is full: the model no longer sees the first {dropped}]")
+        return shorten(start)
+
+    def _describe_truncation(self, sequence: SequenceState, *, is_reasoning: bool) -> str:
+        limit = self.options.max_new_tokens
+        what = "the reasoning has not ended: truncated" if is_reasoning else "truncated"
+        if sequence.num_tokens >= self.context_tokens:
+            return f"[{what}, since the context of {self.context_tokens:,} tokens is full; /reset empties it]"
+        fix = f"/set max_new_tokens {2 * limit}, then /retry" if self.is_interactive else "raise it for more"
+        return f"[{what} at --max-new-tokens {limit}; {fix}]"
+
+
+def _find_questions(chat: Chat) -> list[int]:
+    return [index for index, message in enumerate(chat.messages) if message.role == "user"]
+
+
+def _describe_speed(arrivals: dict[int, float]) -> str:
+    """Return length and decoding speed of an answer, from the time at which it reached each length.
+
+    >>> _describe_speed({1: 7.0, 4: 7.5, 21: 9.0}), _describe_speed({1: 7.0}), _describe_speed({})
+    ('21 tokens, 10.0 tokens/s', '1 token', '0 tokens')
+    """
+    first = min(arrivals, default=0)
+    last = max(arrivals, default=0)
+    if first == last:
+        return counted(last, "token")
+    return f"{counted(last, 'token')}, {(last - first) / (arrivals[last] - arrivals[first]):.1f} tokens/s"
