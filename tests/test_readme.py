@@ -8,6 +8,7 @@ from tokenmill.data.pipeline import BLOCKS
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
+# Without the generated pages of docs/reference, which name everything and explain nothing.
 MANUAL = "\n".join([README, *(path.read_text(encoding="utf-8") for path in sorted(ROOT.glob("docs/*.md")))])
 
 
