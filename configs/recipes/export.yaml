@@ -1,6 +1,6 @@
 # Inference: Export of a model to Hugging Face or GGUF
 #
-# `tokenmill export MODEL FOLDER` as a job, for a model that is too large for a login node (docs/inference.md).
+# `tokenmill export MODEL FOLDER` as a job, for a model that is too large for a login node (docs/export.md).
 #
 #     tokenmill run export --run-dir runs/export \
 #         --set inputs.model=runs/sft:sft.checkpoint --set inputs.tokenizer=runs/sft:examples.tokenizer
