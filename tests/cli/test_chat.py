@@ -22,7 +22,7 @@ from tokenmill.cli.chat import _answer_lines
 from tokenmill.cli.conversation.commands import handle_input
 from tokenmill.cli.conversation.editor import _PrivateHistory
 from tokenmill.cli.conversation.screen import WordWrapper
-from tokenmill.cli.conversation.session import Session
+from tokenmill.cli.conversation.session import ChatSession
 from tokenmill.errors import ContextLengthError, TokenmillError
 from tokenmill.tokens.chat.messages import Chat
 
@@ -115,7 +115,9 @@ def session(prompts, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     batcher = ScriptedBatcher(family("qwen"), lambda text: prompts.append(text) or f"No.\x07{len(prompts)}")
     model = Model(batcher.model, batcher)
-    return Session(model=model, chat=Chat(()), options=TextOptions(), context_tokens=200, is_interactive=True)
+    return ChatSession(
+        model=model, chat=Chat(()), options=TextOptions(), context_tokens=200, is_interactive=True
+    )
 
 
 def enter(session, *texts):
@@ -138,7 +140,7 @@ def test_a_saved_conversation_continues_as_it_would_have(session, prompts, encod
     enter(session, '/set chat_template_kwargs {"a": 1}', "a", "/save my chat", CODE, "/save", "next")
     assert session.options == TextOptions(max_new_tokens=40, top_p=0.5, stop=["\n\n"])
     Path("my chat").write_text(Path("my chat").read_text("utf-8"), encoding)
-    other = Session(model=session.model, chat=Chat(()), options=TextOptions(), context_tokens=200)
+    other = ChatSession(model=session.model, chat=Chat(()), options=TextOptions(), context_tokens=200)
     enter(other, "/load 'my chat'", "next")
     assert (prompts[-1], other.options, other.chat.options) == (prompts[-2], session.options, {"a": 1})
     with pytest.raises(TokenmillError, match="the file exists"):

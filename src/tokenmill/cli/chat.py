@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import sys
+from collections.abc import Callable
 from typing import Annotated
 
 import typer
@@ -13,7 +14,7 @@ from tokenmill.cli.command import Output, command
 from tokenmill.cli.conversation.commands import handle_input
 from tokenmill.cli.conversation.editor import open_editor
 from tokenmill.cli.conversation.screen import print_note
-from tokenmill.cli.conversation.session import Session
+from tokenmill.cli.conversation.session import ChatSession
 from tokenmill.cli.generate import ModelArgument, TemplateOption
 from tokenmill.errors import ConfigError, GangError, TokenmillError
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
@@ -47,7 +48,7 @@ def chat(
         defaults = read_sampling_defaults(loaded.generation_config)
         if (line := defaults.describe()) and not output.quiet:
             print(line, file=sys.stderr)
-        session = Session(
+        session = ChatSession(
             model=Model(loaded, batcher),
             chat=first,
             options=text_options.with_defaults(defaults),
@@ -61,25 +62,30 @@ def chat(
             _answer_lines(session)
 
 
-def _talk(session: Session, *, keeps_history: bool) -> None:
+def _talk(session: ChatSession, *, keeps_history: bool) -> None:
     print_note(f"{session.model.name}: /help lists commands and keys, Ctrl-D ends")
     with open_editor(keeps_history=keeps_history) as read, contextlib.suppress(EOFError):
         while True:
-            try:
-                print_note("")
-                handle_input(session, read())
-            except GangError:
-                raise
-            except TokenmillError as error:
-                print_note(f"error: {error}")
-            except KeyboardInterrupt:
-                # It may have broken off a step, which other ranks would still be waiting in.
-                if session.model.engine.config.tp > 1:
-                    raise
-                print_note("\n[stopped]")
+            _take_turn(session, read)
 
 
-def _answer_lines(session: Session) -> None:
+def _take_turn(session: ChatSession, read: Callable[[], str]) -> None:
+    """Handle one input; neither a mistake nor Ctrl-C loses the conversation."""
+    try:
+        print_note("")
+        handle_input(session, read())
+    except GangError:
+        raise
+    except TokenmillError as error:
+        print_note(f"error: {error}")
+    except KeyboardInterrupt:
+        # It may have broken off a step, in which other ranks would still be waiting.
+        if session.model.engine.config.tp > 1:
+            raise
+        print_note("\n[stopped]")
+
+
+def _answer_lines(session: ChatSession) -> None:
     """Answer each line of stdin. Lines are data here, so only two of them are commands."""
     print_note(f"{session.model.name}: each line is a message; /reset starts over, /exit ends")
     for line in itertools.takewhile(lambda line: line != "/exit", map(str.strip, sys.stdin)):

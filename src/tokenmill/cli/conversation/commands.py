@@ -12,7 +12,7 @@ from tokenmill.api.arguments import build_options
 from tokenmill.api.model_options import TextOptions
 from tokenmill.cli.conversation.saved import dump_conversation, read_conversation
 from tokenmill.cli.conversation.screen import print_note
-from tokenmill.cli.conversation.session import Session
+from tokenmill.cli.conversation.session import ChatSession
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.html.units import counted
 from tokenmill.tokens.chat.messages import template_options
@@ -47,7 +47,7 @@ def is_open_block(text: str) -> bool:
     return block.startswith(_QUOTES) and block.count(_QUOTES) % 2 == 1
 
 
-def handle_input(session: Session, text: str) -> None:
+def handle_input(session: ChatSession, text: str) -> None:
     """Run a command, or answer a message.
 
     Raises:
@@ -76,7 +76,7 @@ def _unquote(text: str) -> str:
     return re.sub(r"^\s*\n", "", text).rstrip()
 
 
-def _set(session: Session, arguments: str) -> None:
+def _set(session: ChatSession, arguments: str) -> None:
     word, *rest = re.split(r"\s*=\s*|\s+", re.sub(r"^parameters?\b\s*", "", arguments), maxsplit=1)
     name = _OLLAMA_SETTINGS.get(word, word.lstrip("-").replace("-", "_"))
     if (word or rest) and name not in SETTINGS:
@@ -88,7 +88,7 @@ def _set(session: Session, arguments: str) -> None:
         print_note(f"{each} = {json.dumps(settings[each], ensure_ascii=False)}")
 
 
-def _change_setting(session: Session, name: str, text: str) -> None:
+def _change_setting(session: ChatSession, name: str, text: str) -> None:
     value = _parse_value(text)
     if name == "system":
         session.set_system(value if isinstance(value, str) else text)
@@ -120,7 +120,7 @@ def _change_options(options: TextOptions, changes: Mapping[str, Any], where: str
     return changed
 
 
-def _current_settings(session: Session) -> dict[str, Any]:
+def _current_settings(session: ChatSession) -> dict[str, Any]:
     options = session.options
     return {
         **asdict(options),
@@ -139,7 +139,7 @@ def _parse_path(text: str, command: str) -> str:
     return storage.absolute(os.path.expanduser(path))
 
 
-def _save(session: Session, arguments: str) -> None:
+def _save(session: ChatSession, arguments: str) -> None:
     name = arguments.removeprefix("--force").removesuffix(" --force").strip()
     path = _parse_path(name or session.file, "/save")
     if not session.chat.messages:
@@ -152,7 +152,7 @@ def _save(session: Session, arguments: str) -> None:
     print_note(f"saved {counted(len(session.chat.messages), 'message')}; to continue later: /load {path}")
 
 
-def _load(session: Session, arguments: str) -> None:
+def _load(session: ChatSession, arguments: str) -> None:
     path = _parse_path(arguments, "/load")
     chat, options, unused = read_conversation(path)
     before = _current_settings(session)
@@ -168,19 +168,19 @@ def _load(session: Session, arguments: str) -> None:
             _set(session, name)
 
 
-def _retry(session: Session, _: str) -> None:
+def _retry(session: ChatSession, _: str) -> None:
     before = session.chat
     session.retry()
     if session.chat == before and not session.options.temperature:
         print_note("greedy decoding repeats its answer; for another: /set temperature 0.7")
 
 
-def _undo(session: Session, _: str) -> None:
+def _undo(session: ChatSession, _: str) -> None:
     session.undo()
     print_note("removed the last message and its answer")
 
 
-def _reset(session: Session, _: str) -> None:
+def _reset(session: ChatSession, _: str) -> None:
     session.reset()
     print_note("a new conversation begins, with the same settings")
 
@@ -198,7 +198,7 @@ def _exit(*_: object) -> None:
 
 @dataclass(frozen=True)
 class _Command:
-    run: Callable[[Session, str], None]
+    run: Callable[[ChatSession, str], None]
     arguments: str
     summary: str
 

@@ -15,14 +15,14 @@ from tokenmill.tokens.chat.messages import Chat, Message
 from tokenmill.tokens.chat.parsing import reply_parser
 from tokenmill.tokens.prompts import prompt_ids
 
-__all__ = ["Session"]
+__all__ = ["ChatSession"]
 
 _MAX_RESERVED_SHARE = 0.25
 """Share of the context that old messages must leave for an answer, however long that may become."""
 
 
 @dataclass(kw_only=True)
-class Session:
+class ChatSession:
     """The state of ``tokenmill chat``."""
 
     model: Model
