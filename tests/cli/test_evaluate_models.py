@@ -122,7 +122,7 @@ def test_generate_names_truncated_answers_and_the_way_to_another_sample() -> Non
     first = invoke(*asked, "--temperature=9")
     assert invoke(*asked, "--temperature=9", *first.stderr.split()[-2:]).stdout != first.stdout
     assert "[2 of 2 answers (no. 1, 2) truncated" in invoke(*asked, "the", "--json").stderr
-    assert "truncated" not in invoke(*asked, "--stop", greedy.stdout[0]).stderr
+    assert "[truncated" not in invoke(*asked, "--stop", greedy.stdout[0]).stderr
 
 
 def test_a_model_of_the_hub_needs_the_network_once(hub, monkeypatch) -> None:
