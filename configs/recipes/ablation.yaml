@@ -4,6 +4,10 @@
 # arXiv 2406.17557, section 3.1). All share the tokenizer, items and held-out text. The learning rate is constant after
 # warm-up, so every checkpoint equals a training of that length. The last jobs report which set is ahead, and which
 # benchmarks give signal at this size.
+#
+#     tokenmill run ablation --set inputs.first=DOCUMENTS --set inputs.second=OTHER_DOCUMENTS \
+#         --set inputs.heldout=HELDOUT_DOCUMENTS --set inputs.items=high-signal \
+#         --set inputs.tokenizer=tokenizer.json
 name: ablation
 
 inputs:

@@ -2,7 +2,7 @@
 #
 # Generates a completion for every row of any documents: JSON lines, CSV, Parquet, text files.
 #
-#     tokenmill run batch --run-dir RUN --set inputs.documents=ROWS --set inputs.model=FOLDER_OR_GGUF \
+#     tokenmill run batch --set inputs.documents=ROWS --set inputs.model=FOLDER_OR_GGUF \
 #         --set "jobs.answer.config.prompt=Explain {text} to a child."
 #
 # - On GPUs: --set jobs.answer.resources.gpus=N

@@ -2,7 +2,7 @@
 #
 # The model keeps its architecture, context length, tokenizer and sampling defaults (docs/continued-pretraining.md).
 #
-#     tokenmill run continue-pretraining --run-dir RUN --set inputs.model=MODEL --set inputs.documents=DOCUMENTS
+#     tokenmill run continue-pretraining --set inputs.model=MODEL --set inputs.documents=DOCUMENTS
 #
 # - A budget other than one pass over the documents: --set jobs.train.config.budget_tokens=500M
 # - Replay of general text, against forgetting: --set inputs.general=DOCUMENTS

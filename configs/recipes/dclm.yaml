@@ -3,7 +3,7 @@
 # Li et al. 2024, "DataComp-LM", arXiv 2406.11794, section 4. The numbers are those of github.com/mlfoundations/dclm:
 # baselines/baselines_configs (dclm_baseline_refinedweb.yaml, fasttext_filter.yaml) and dedup/bff.
 #
-#     tokenmill run dclm --run-dir RUN --set "inputs.crawl=CRAWL/*.warc.gz" --set inputs.language_model=lid.176.ftz \
+#     tokenmill run dclm --set "inputs.crawl=CRAWL/*.warc.gz" \
 #         --set inputs.classifier=openhermes_reddit_eli5_vs_rw_v2_bigram_200k_train.bin
 #
 # Deviations:
@@ -21,7 +21,7 @@ name: dclm
 inputs:
   crawl: null           # WARC files: a path, a glob or a list
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
-  language_model: null  # lid.176.ftz of fastText
+  language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   classifier: null      # the .bin file of huggingface.co/mlfoundations/fasttext-oh-eli5
   # Blocklists of domains, URLs and words: the small open one of this project, or yours.
   url_lists: configs/data/url_lists

@@ -12,12 +12,14 @@
 # Dolma's content filters are two fastText toxicity classifiers, which remove sentences that score above 0.4. Without
 # those models that step is left out here: add a classifier with your model, or toxic_words with your list, to the job
 # content.
+#
+#     tokenmill run dolma-c4 --set "inputs.crawl=CRAWL/*.warc.gz"
 name: dolma-c4
 
 inputs:
   crawl: null           # WARC files: a path, a glob or a list
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
-  language_model: null  # lid.176.ftz of fastText
+  language_model: []    # lid.176.ftz of fastText; else it is downloaded once
 
 jobs:
   # CCNet: text, English at 0.5; then paragraphs seen before within a group of files are removed.

@@ -3,7 +3,7 @@
 # Evaluates the checkpoints of one or more training runs, or one model: scores, curves over steps, a ranking.
 # For the table of a few models there is `tokenmill evaluate MODEL… --suite NAME`.
 #
-#     tokenmill run evaluate --run-dir RUN --set inputs.checkpoints=TRAINING:train.checkpoints \
+#     tokenmill run evaluate --set inputs.model=TRAINING:train.checkpoints \
 #         --set inputs.tokenizer=TRAINING:tokenizer.tokenizer --set inputs.items=high-signal
 #
 # TRAINING is the run folder of a training with keep_checkpoints_every_steps; without it, use train.checkpoint.

@@ -1,9 +1,11 @@
 # Data: FineWeb2's filters and MinHash for any one language
 #
-# From WARC files to clean documents of one of 1,929 languages: --set jobs.language.config.language=deu_Latn
+# From WARC files to clean documents of one of 1,929 languages, by their ISO 639-3 code and script.
 # Penedo et al. 2025, "FineWeb2: One Pipeline to Scale Them All", arXiv 2506.20920; order and thresholds are those of
 # the published pipeline (github.com/huggingface/fineweb-2, fineweb-2-pipeline.py and configs/). That one begins with
 # the pages that FineWeb did not take for English; here GlotLID sees every page.
+#
+#     tokenmill run fineweb-2 --set "inputs.crawl=CRAWL/*.warc.gz" --set jobs.language.config.language=deu_Latn
 name: fineweb-2
 
 inputs:

@@ -4,7 +4,7 @@
 # Datasets", arXiv 2406.17557, section 4. The classifier reads the first 512 tokens and gives a score of about 0 to 5.
 # FineWeb-Edu keeps what rounds to 3 or more (huggingface/cosmopedia, classification/run_edu_bert.py, has the rounding).
 #
-#     tokenmill run fineweb-edu --run-dir RUN --set inputs.documents=FINEWEB_RUN:decontaminate.documents
+#     tokenmill run fineweb-edu --set inputs.documents=FINEWEB_RUN:decontaminate.documents
 #
 # - On GPUs: --set jobs.score.resources.gpus=1
 # - What rounds to 2 or more: --set jobs.score.config.blocks.0.min_score=1.5

@@ -3,12 +3,14 @@
 # From WARC files to clean, deduplicated documents and token shards. Penedo et al. 2024, "The FineWeb Datasets",
 # arXiv 2406.17557, sections 3.2 to 3.7, with the thresholds of the published pipeline (datatrove, examples/fineweb.py).
 # That example no longer filters for English; the paper does, and so does this recipe.
+#
+#     tokenmill run fineweb --set "inputs.crawl=CRAWL/*.warc.gz"
 name: fineweb
 
 inputs:
   crawl: null           # WARC files of one dump: a path, a glob or a list
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
-  language_model: null  # lid.176.ftz of fastText
+  language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
   url_lists: configs/data/url_lists

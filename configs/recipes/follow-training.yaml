@@ -2,7 +2,7 @@
 #
 # Evaluates in a separate job, beside a running training. Results appear in this job's progress/results while it runs.
 #
-#     tokenmill run follow-training --run-dir RUN --set jobs.follow.config.folder=/TRAINING/jobs/train-ID/progress \
+#     tokenmill run follow-training --set jobs.follow.config.folder=/TRAINING/jobs/train-ID/progress \
 #         --set inputs.tokenizer=/TRAINING:tokenizer.tokenizer --set inputs.items=high-signal
 #
 # /TRAINING is the absolute path of the training's run folder. Give the training keep_checkpoints_every_steps, or it may

@@ -2,7 +2,7 @@
 #
 # Imports the results, ranks the models, and publishes the scores with a dataset card.
 #
-#     tokenmill run import-results --run-dir RUN --set "inputs.results=output/*/results_*.json" \
+#     tokenmill run import-results --set "inputs.results=output/*/results_*.json" \
 #         --set jobs.publish.config.folder=hf://datasets/OWNER/NAME
 #
 # Curves over steps as well: --set "jobs.publish.config.trackers=[tensorboard]"

@@ -2,7 +2,7 @@
 #
 # Compares two evaluated models: paired score differences, votes of an LLM judge (arXiv 2306.05685), and ratings.
 #
-#     tokenmill run judge --run-dir RUN --set inputs.first=A:evaluate.details --set inputs.second=B:evaluate.details \
+#     tokenmill run judge --set inputs.first=A:evaluate.details --set inputs.second=B:evaluate.details \
 #         --set jobs.votes.config.endpoint.base_url=URL --set jobs.votes.config.endpoint.model=NAME
 #
 # A and B are runs of the recipe evaluate, with one checkpoint each and the same items. The judge, a model behind an

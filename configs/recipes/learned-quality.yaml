@@ -4,7 +4,7 @@
 # document gets its expected rating as the metadata score. After Penedo et al. 2024, "The FineWeb Datasets",
 # arXiv 2406.17557, section 4. The rubric, the size of the sample and the ridge regression are this project's choice.
 #
-#     tokenmill run learned-quality --run-dir RUN --set inputs.documents=DOCUMENTS --set inputs.model=FOLDER_OR_GGUF \
+#     tokenmill run learned-quality --set inputs.documents=DOCUMENTS --set inputs.model=FOLDER_OR_GGUF \
 #         --set inputs.rubric=FILE --set inputs.encoder=Snowflake/snowflake-arctic-embed-m
 #
 # - On GPUs: --set jobs.JOB.resources.gpus=1 for rate, and with an encoder for train and score

@@ -3,6 +3,9 @@
 # 1.24 billion parameters on one node, with the architecture of Llama 3.2 1B (its config.json). Learning rate and batch
 # size follow OLMo 2 (arXiv 2501.00656; the 1B of its repository): 4e-4, cosine decay, 2,000 warm-up steps, two million
 # tokens per step. 12,000 steps are 25 billion tokens, twenty per parameter (arXiv 2203.15556).
+#
+#     tokenmill run llama-1.2b --set inputs.tokens=runs/tokens:tokens.train \
+#         --set inputs.heldout=runs/tokens:tokens.heldout
 name: llama-1.2b
 
 inputs:

@@ -2,6 +2,8 @@
 #
 # Trains a tokenizer, writes token shards, and trains the model with data parallelism over two ranks. Tensor or pipeline
 # parallelism computes the same: --set jobs.train.config.parallel.tp=2 or pp=2
+#
+#     tokenmill run llama-10m --set inputs.documents=DOCUMENTS
 name: llama-10m
 
 inputs:

@@ -3,6 +3,9 @@
 # One node, with the architecture of SmolLM2-135M and its warmup-stable-decay schedule: a peak learning rate of 3e-3 and
 # 20 % decay (arXiv 2502.02737). A million tokens per step and 2,000 warm-up steps are our choice. 20,000 steps are 21
 # billion tokens, of its 2,000 billion: set num_steps for more.
+#
+#     tokenmill run llama-135m --set inputs.tokens=runs/tokens:tokens.train \
+#         --set inputs.heldout=runs/tokens:tokens.heldout
 name: llama-135m
 
 inputs:

@@ -4,6 +4,9 @@
 # recomputation that fit, and `tokenmill plan` shows them. Batches of eight million tokens and the peak learning rate
 # are those of Olmo 3 32B; warm-up and decay are our choice. 80,000 steps are 670 billion tokens, twenty per parameter
 # (arXiv 2203.15556). On more nodes, add `parallel: {shard_group_size: 64}`.
+#
+#     tokenmill run llama-32b --set inputs.tokens=runs/tokens:tokens.train \
+#         --set inputs.heldout=runs/tokens:tokens.heldout
 name: llama-32b
 
 inputs:

@@ -5,6 +5,9 @@
 # size grows from four to eight million tokens, and the decay to 10 %, are our choice. Tensor parallel within a node,
 # pipeline parallel over four nodes with four interleaved chunks each (arXiv 2104.04473); the output layer costs the
 # last stage about one layer.
+#
+#     tokenmill run llama-70b --set inputs.tokens=runs/tokens:tokens.train \
+#         --set inputs.heldout=runs/tokens:tokens.heldout
 name: llama-70b
 
 inputs:

@@ -4,6 +4,9 @@
 # 8,000 warm-up steps and sequences of 8,192 tokens as for the largest model in section 3.4.1. Four million tokens per
 # step and the decay to 10 % are our choice. Tensor parallel over pairs of GPUs. 38,000 steps are 160 billion tokens,
 # twenty per parameter (arXiv 2203.15556). `tokenmill plan` shows which other layouts fit.
+#
+#     tokenmill run llama-8b --set inputs.tokens=runs/tokens:tokens.train \
+#         --set inputs.heldout=runs/tokens:tokens.heldout
 name: llama-8b
 
 inputs:

@@ -3,7 +3,7 @@
 # Answers the requests in shards, and has lm-eval score the answers. `tokenmill evaluate` writes the requests and
 # runs these jobs by itself; this recipe is for a folder of tokenmill.evaluation.harness.prepare.write_requests.
 #
-#     tokenmill run lm-eval --run-dir RUN --set inputs.requests=FOLDER --set inputs.checkpoint=MODEL
+#     tokenmill run lm-eval --set inputs.requests=FOLDER --set inputs.model=MODEL
 name: lm-eval
 
 inputs:

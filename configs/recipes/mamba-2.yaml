@@ -2,6 +2,8 @@
 #
 # Mamba-2 layers (arXiv 2405.21060) instead of attention. On a GPU: --set jobs.train.config.preset=mamba2-130m with
 # longer sequences and larger batches.
+#
+#     tokenmill run mamba-2 --set inputs.documents=DOCUMENTS
 name: mamba-2
 
 inputs:

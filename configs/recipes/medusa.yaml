@@ -4,7 +4,7 @@
 # arXiv 2401.10774: the model is frozen (Medusa-1, section 2.2.1). The heads predict best on text like their training
 # data: for a chat model use its own answers.
 #
-#     tokenmill run medusa --run-dir runs/heads --set inputs.checkpoint=MODEL --set "inputs.documents=texts/*.jsonl"
+#     tokenmill run medusa --run-dir runs/heads --set inputs.model=MODEL --set "inputs.documents=texts/*.jsonl"
 #     tokenmill generate MODEL --draft runs/heads "Once upon a time"
 #
 # On a GPU: --set jobs.heads.resources.gpus=1

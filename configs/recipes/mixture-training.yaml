@@ -3,7 +3,10 @@
 # Chooses model and steps for a budget, and trains on the sources by their fitted weights. A training that would read a
 # source more often than the weights allow is refused.
 #
-# - A better model: --set jobs.size.config.minutes=60
+#     tokenmill run mixture-training --set inputs.tokens=runs/mix:tokens.train \
+#         --set inputs.heldout=runs/mix:target-tokens.train --set inputs.weights=runs/mix:fit.weights
+#
+# - A better model: --set budget.minutes=60
 name: mixture-training
 
 inputs:

@@ -3,6 +3,9 @@
 # Pretraining on four nodes, with the architecture of Qwen3-30B-A3B (arXiv 2505.09388, table 2): 128 experts in each
 # block, of which a token uses eight. Each node shares the experts, so that tokens travel over NVLink alone. Batch,
 # learning rate and the weight of the balance loss are our choice; 150,000 steps are 630 billion tokens.
+#
+#     tokenmill run moe-30b --set inputs.tokens=runs/tokens:tokens.train \
+#         --set inputs.heldout=runs/tokens:tokens.heldout
 name: moe-30b
 
 inputs:

@@ -2,6 +2,8 @@
 #
 # Eight experts per layer, top-2 routing (as Mixtral, arXiv 2401.04088), expert parallel over two ranks. On GPUs:
 # --set jobs.train.config.preset=mixtral-8x and set tasks and ep to a divisor of the number of experts.
+#
+#     tokenmill run moe --set inputs.documents=DOCUMENTS
 name: moe
 
 inputs:

@@ -3,6 +3,8 @@
 # Documents are tokenized when they are read: no token shards, the same samples in the same order. The index holds the
 # length of each document in tokens, 20 bytes a document. Documents are cut only where they are longer than a sequence
 # (best-fit packing: arXiv 2404.10830).
+#
+#     tokenmill run on-the-fly --set inputs.documents=DOCUMENTS --set inputs.tokenizer=tokenizer.json
 name: on-the-fly
 
 inputs:

@@ -2,12 +2,12 @@
 #
 # Cleans the documents, then trains a tokenizer and a model; all sizes follow from the documents and the machine.
 # Documents are JSON lines, CSV, Parquet, plain text, Markdown, PDF, HTML or WARC files, in any language. A few dozen
-# letters are enough to see it work; a model that writes well takes some thousand pages. Training takes about ten
+# pages are enough to see it work; a model that writes well takes some thousand pages. Training takes about ten
 # minutes, whatever the machine.
 #
 #     tokenmill run own-model --run-dir runs/mine --set "inputs.documents=my-texts/*.jsonl"
 #
-# - A better model: --set jobs.size.config.minutes=60
+# - A better model: --set budget.minutes=60
 # - Texts under another key or column than `text`: --set jobs.clean.config.reader.text_key=content
 name: own-model
 

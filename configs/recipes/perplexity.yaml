@@ -6,14 +6,16 @@
 #
 # CCNet's thresholds are the terciles of its own crawl; those here suit a model of a few hundred documents, which gives
 # all other text a high perplexity: check the metadata of the job scored, then set yours. CCNet tokenizes with
-# SentencePiece; we use words unless sentencepiece_path is set. Needs KenLM's programs: tools/build_kenlm.
+# SentencePiece; we use words unless sentencepiece_path is set. Needs KenLM's programs lmplz and build_binary.
+#
+#     tokenmill run perplexity --set inputs.good=DOCUMENTS --set "inputs.crawl=CRAWL/*.warc.gz"
 name: perplexity
 
 inputs:
   good: null            # high-quality documents: JSON lines with a text, for example of Wikipedia
   crawl: null           # WARC files: the pages to score
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
-  language_model: null  # lid.176.ftz of fastText
+  language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
   url_lists: configs/data/url_lists

@@ -7,13 +7,15 @@
 # The model is that of DataComp-LM (Li et al. 2024, arXiv 2406.11794, section 4.4): fastText with word bigrams. That
 # work keeps the best tenth instead: in the job chosen, replace the sampling by {kind: classifier, keep: [{label: good,
 # min_score: ...}]}.
+#
+#     tokenmill run quality-classifier --set inputs.good=DOCUMENTS --set "inputs.crawl=CRAWL/*.warc.gz"
 name: quality-classifier
 
 inputs:
   good: null            # high-quality documents: JSON lines with a text, for example of Wikipedia
   crawl: null           # WARC files: the pages to filter, and the negative examples
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
-  language_model: null  # lid.176.ftz of fastText
+  language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
   url_lists: configs/data/url_lists

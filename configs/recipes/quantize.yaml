@@ -4,7 +4,7 @@
 # GPTQ calibrates on 90 % of the documents; the rest is held out. Each quantized model is the output of the job named
 # after it.
 #
-#     tokenmill run quantize --run-dir runs/bits --set inputs.checkpoint=MODEL --set "inputs.documents=texts/*.jsonl"
+#     tokenmill run quantize --run-dir runs/bits --set inputs.model=MODEL --set "inputs.documents=texts/*.jsonl"
 name: quantize
 
 inputs:

@@ -2,13 +2,15 @@
 #
 # Small enough for two cores and ten minutes. In a checkout, tools/quickstart makes the inputs and runs it. Filters and
 # their order are FineWeb's (arXiv 2406.17557).
+#
+#     tokenmill run quickstart --set "inputs.crawl=CRAWL/*.warc.gz" --set inputs.items=high-signal
 name: quickstart
 
 inputs:
   crawl: null           # WARC files: a path, a glob or a list
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
   items: null           # multiple choice items, JSON lines
-  language_model: null  # lid.176.ftz of fastText
+  language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
 

@@ -6,12 +6,14 @@
 # Taken from works that quote the paper, not from it: 5-grams, 20 hashes of 450 buckets (G.3.1; section 3.3 of the paper
 # says 20 buckets of 450), corrected lines of at most ten words and of at most 5 % of a document, at least 20 characters
 # left by the cuts. Its 5-grams are of GPT-2's tokens, ours of words.
+#
+#     tokenmill run refinedweb --set "inputs.crawl=CRAWL/*.warc.gz"
 name: refinedweb
 
 inputs:
   crawl: null           # WARC files: a path, a glob or a list
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
-  language_model: null  # lid.176.ftz of fastText; the paper takes CCNet's model, of the same kind
+  language_model: []    # lid.176.ftz of fastText, like the paper's of CCNet; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists; the paper's has
   # 4.6 million domains, as recalled of some of their categories: --set "jobs.url_list.config.categories=[adult, ...]"

@@ -3,7 +3,7 @@
 # Repeats the survivors of deduplication by the size of their duplicate cluster. The copies are FineWeb2's rehydration
 # weights (github.com/huggingface/fineweb-2); a budget scales them all by one factor. See docs/selection.md.
 #
-#     tokenmill run rehydrate --run-dir RUN --set inputs.documents=WEB_RUN:decontaminate.documents \
+#     tokenmill run rehydrate --set inputs.documents=WEB_RUN:decontaminate.documents \
 #         --set jobs.plan.config.budget_tokens=1_000_000_000
 #
 # WEB_RUN alone means the same: a run's last documents, after PII removal and decontamination.

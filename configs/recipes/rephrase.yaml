@@ -4,7 +4,7 @@
 # Of 20 quality buckets, 0 to 11 are rewritten in the style of Wikipedia, and 12 to 19 become questions and answers, a
 # condensed text, extracted knowledge and a list of facts. Sampling at temperature 0.5 and top-p 0.9.
 #
-#     tokenmill run rephrase --run-dir RUN --set inputs.documents=DOCUMENTS --set inputs.model=FOLDER_OR_GGUF \
+#     tokenmill run rephrase --set inputs.documents=DOCUMENTS --set inputs.model=FOLDER_OR_GGUF \
 #         --set jobs.histograms.config.score.key=score
 #
 # Deviations:

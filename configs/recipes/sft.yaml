@@ -13,9 +13,9 @@
 name: sft
 
 inputs:
-  model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null          # OWNER/NAME on the Hub, a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
-  conversations: null  # rows with messages, or with prompt and completion
+  conversations: null  # JSON lines, CSV or Parquet: rows with messages, or with prompt and completion
 
 jobs:
   examples:

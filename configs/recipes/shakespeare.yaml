@@ -4,8 +4,9 @@
 # heads, width 128, a context of 64 characters, batch size 12, 2,000 steps, no dropout; held-out loss 1.88.
 #
 # The model is ours: RoPE, and a gated MLP of three eighths of the weights, which learns faster and more. Tokens are
-# bytes: with no more than 257 ids the tokenizer has no merges. tools/compare/shakespeare splits the text as nanoGPT
-# does and runs this.
+# bytes: with no more than 257 ids the tokenizer has no merges.
+#
+#     tokenmill run shakespeare --set inputs.text=DOCUMENTS --set inputs.heldout=HELDOUT_DOCUMENTS
 name: shakespeare
 
 inputs:

@@ -5,6 +5,8 @@
 #
 # Left out: malware (the paper runs ClamAV), opt-outs, and what go-enry calls generated beyond the marks in
 # data/filters/code_quality.py.
+#
+#     tokenmill run stack-v2 --set inputs.code=DOCUMENTS
 name: stack-v2
 
 inputs:

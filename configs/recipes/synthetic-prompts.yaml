@@ -3,6 +3,8 @@
 # Clusters the documents by topic, then writes a prompt for some pairs of audience and format. After Cosmopedia (Ben
 # Allal et al. 2024, huggingface.co/blog/cosmopedia): web samples in topic clusters, conditioned on audience and format.
 # The prompts are documents, for a batch inference job.
+#
+#     tokenmill run synthetic-prompts --set inputs.seeds=DOCUMENTS
 name: synthetic-prompts
 
 inputs:

@@ -4,7 +4,7 @@
 # github.com/huggingface/cosmopedia): web samples in topic clusters, prompts by audience and format, sampling at
 # temperature 0.6, MinHash deduplication, decontamination by 10-grams of benchmarks.
 #
-#     tokenmill run synthetic --run-dir RUN --set inputs.seeds=DOCUMENTS --set inputs.model=FOLDER_OR_GGUF
+#     tokenmill run synthetic --set inputs.seeds=DOCUMENTS --set inputs.model=FOLDER_OR_GGUF
 #
 # For a served model, copy this recipe and give the job generate an endpoint: see docs/generating-data.md.
 name: synthetic

@@ -3,6 +3,8 @@
 # From clean documents to token shards of one size, and to Megatron's .bin and .idx files. Documents are shuffled within
 # each shard, then chunks of a million tokens over all shards: the order depends on the seed alone, not on the number of
 # tasks.
+#
+#     tokenmill run tokens --set inputs.documents=DOCUMENTS
 name: tokens
 
 inputs:

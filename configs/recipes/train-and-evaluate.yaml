@@ -3,7 +3,7 @@
 # Evaluates the weights every 200 steps, without keeping checkpoints. Training pauses during evaluation, so use few
 # items. The recipe follow-training evaluates in a separate job.
 #
-#     tokenmill run train-and-evaluate --run-dir RUN --set "inputs.documents=texts/*.jsonl" --set inputs.items=high-signal
+#     tokenmill run train-and-evaluate --set "inputs.documents=texts/*.jsonl" --set inputs.items=high-signal
 name: train-and-evaluate
 
 inputs:

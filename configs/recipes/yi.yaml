@@ -9,13 +9,15 @@
 # Of its learned filters the quality scorer is here, trained in the run. Perplexity needs a language model: train one
 # with the recipe perplexity, then add {kind: perplexity, model_path: ..., max_perplexity: ...} before the classifier of
 # the job learned. The coherence and safety scorers are the paper's own models.
+#
+#     tokenmill run yi --set "inputs.crawl=CRAWL/*.warc.gz" --set inputs.good=DOCUMENTS
 name: yi
 
 inputs:
   crawl: null           # WARC files: a path, a glob or a list
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/consent.md)
   good: null            # good documents, JSON lines with a text; the paper takes Wikipedia
-  language_model: null  # lid.176.ftz of fastText
+  language_model: []    # lid.176.ftz of fastText; else it is downloaded once
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
   url_lists: configs/data/url_lists

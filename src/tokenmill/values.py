@@ -109,7 +109,10 @@ def unknown(what: str, word: str, known: Iterable[str], where: object) -> Config
 def _unknown_key(key: str, hints: Mapping[str, Any], where: object) -> ConfigError:
     """Make the error for an unknown key, which may belong one level further down."""
     inner = [
-        f"{name}.{key}" for name, hint in hints.items() if key in getattr(hint, "__dataclass_fields__", ())
+        f"{name}.{field}"
+        for name, hint in hints.items()
+        for field in getattr(hint, "__dataclass_fields__", ())
+        if field in (key, f"peak_{key}")
     ]
     if not inner:
         return unknown("key", key, hints, where)

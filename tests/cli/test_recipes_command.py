@@ -63,12 +63,20 @@ def test_every_shipped_recipe_has_a_stage_and_a_summary_on_one_line() -> None:
     wrong = [row["name"] for row in rows if not (row["stage"] and row["summary"])]
     assert wrong == [], f"begin the file with `# STAGE: Summary`; stages: {STAGES}"
     assert invoke("--quiet").stdout.split() == [row["name"] for row in rows]
-    lines = invoke().stdout.splitlines()
+    lines = invoke("--all").stdout.splitlines()
     assert [line for line in lines if line in STAGES] == list(STAGES)
-    assert [line.split(maxsplit=1) for line in lines if line.startswith(" ")] == [
-        [row["name"], row["summary"]] for row in rows
-    ]
+    listed = [line.split(maxsplit=1) for line in lines if line.startswith(" ")]
+    assert sorted(listed) == sorted([row["name"], row["summary"]] for row in rows)
+    sizes = [name.removeprefix("llama-") for name, _ in listed if name.startswith("llama-")]
+    assert sizes == ["10m", "135m", "1.2b", "8b", "32b", "70b"]
     assert max(map(len, lines)) <= 80
+
+
+def test_the_list_describes_eleven_recipes_and_names_the_others():
+    text = invoke().stdout
+    assert sum(row["summary"] in text for row in shown()) == 11
+    assert set(SHIPPED) <= set(text.replace(",", "").split())
+    assert max(map(len, text.splitlines())) <= 80
 
 
 @pytest.mark.parametrize("name", SHIPPED)
@@ -82,7 +90,7 @@ def test_the_command_line_of_a_recipe_is_understood(name: str) -> None:
     given = group.get_command(None, subcommand).make_context(subcommand, words).params
     if subcommand == "run":
         assert given["recipe"] == name
-        keys = {text.partition("=")[0] for text in given["overrides"]}
+        keys = {text.partition("=")[0] for text in recipes.full_overrides(name, given["overrides"])}
         assert keys >= {f"inputs.{item['name']}" for item in about["inputs"] if item["required"]}
 
 
@@ -97,7 +105,7 @@ def test_a_copy_has_the_same_jobs_and_identities_in_any_folder(
     about = shown(name, "--copy", "new folder/mine.yaml")
     copy = tmp_path / "new folder/mine.yaml"
     assert os.listdir(copy.parent) == [copy.name]
-    assert about["command"].startswith("tokenmill run 'new folder/mine.yaml' --run-dir ")
+    assert about["command"].startswith("tokenmill run 'new folder/mine.yaml' --")
     example = (f"tokenmill run {name} ", "tokenmill run 'new folder/mine.yaml' ")
     assert copy.read_text("utf-8") == (FOLDER / f"{name}.yaml").read_text("utf-8").replace(*example)
     jobs = {job["name"] for job in about["jobs"]}  # an input of a job's name would replace that job

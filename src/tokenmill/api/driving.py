@@ -5,9 +5,10 @@
 
 import contextlib
 import os
+import shlex
 import signal
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from types import FrameType
 from typing import Annotated
@@ -28,11 +29,12 @@ from tokenmill.api.notifications import (
 from tokenmill.api.options import ControllerOption, DetachOption, Output, is_main_thread, stdout_to_stderr
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement, site_of
 from tokenmill.api.plan_view import show_plan
+from tokenmill.api.saved_command import SavedCommand, describe_command, save_command
 from tokenmill.api.tracking import with_tracking
 from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import JobError, StorageError
 from tokenmill.executors import secrets, worker
-from tokenmill.executors.backends.capabilities import HasSite
+from tokenmill.executors.backends.capabilities import FreezesCode, HasSite
 from tokenmill.executors.backends.slurm.user_settings import with_user_secrets
 from tokenmill.executors.backends.torchrun import TorchrunExecutor
 from tokenmill.executors.control.controller import check_kind, hand_over, leave_gate
@@ -42,6 +44,7 @@ from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.executors.inputs.task_limit import describe_task_limits
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
+from tokenmill.executors.planning.estimate import JobEstimate
 from tokenmill.executors.quota.full import full_disk_error
 from tokenmill.executors.quota.intermediates import releases, with_release
 from tokenmill.executors.run_state import JobStatus
@@ -86,6 +89,10 @@ class RecipeRun:
     """File or name of the recipe, if it has one."""
     overrides: tuple[str, ...] = ()
     """The ``--set`` arguments that it was loaded with."""
+    command: SavedCommand | None = None
+    """What ``resume --set`` will add to."""
+    keeps_code: bool = False
+    """On SLURM, continue with the run's frozen code."""
     retry_failed: bool = False
     shows_results: bool = True
     """Print jobs and results at the end; they are printed after an error in any case."""
@@ -95,11 +102,14 @@ def load_run(
     recipe: str, run_dir: str, overrides: Sequence[str], manner: RunMode, output: Output
 ) -> RecipeRun:
     """Load a recipe for a run folder, and print what its overrides change beyond their own keys."""
-    loaded, recipe = load_for_run(recipe, overrides, run_dir)
+    command = describe_command(recipe, recipes.full_overrides(recipe, overrides))
+    loaded, recipe = load_for_run(recipe, command.overrides, run_dir)
     loaded = releasing(loaded) if manner.release else loaded
     for line in () if output.quiet or output.json else recipes.replaced_mappings(recipe, overrides):
         print(line, file=sys.stderr)
-    return RecipeRun(recipe=loaded, file=recipe, run_dir=run_dir, overrides=tuple(overrides))
+    return RecipeRun(
+        recipe=loaded, file=recipe, run_dir=run_dir, overrides=command.overrides, command=command
+    )
 
 
 def start_run(
@@ -110,6 +120,8 @@ def start_run(
     for line in changes:
         print(line, file=sys.stderr)
     executor = make_executor(placement, run_dir, only_look=manner.dry_run)
+    if isinstance(executor, FreezesCode):
+        executor.code.keeps_snapshot = run.keeps_code
     check_kind(manner.controller, executor)
     _warn_of_stale_modules(run.recipe)
     loaded, estimates = fit_recipe(run.recipe, run.file, run_dir, manner.hardware, run.overrides)
@@ -121,13 +133,7 @@ def start_run(
         return
     loaded = with_tracking(loaded, site_of(executor), run_dir)
     check_estimates(estimates)
-    for name, estimate in estimates.items():
-        if line := estimate.problem or estimate.summary:
-            print(f"{name}: {line}", file=sys.stderr)
-    sys.stderr.writelines(f"{line}\n" for line in describe_task_limits(loaded))
-    if loaded.budget and not (output.quiet or output.json):
-        with stdout_to_stderr():
-            print_budget(asdict(loaded.budget))
+    _print_outlook(loaded, estimates, output)
     is_here = not executor.queues
     if is_here:
         recipes.check_packages(loaded)
@@ -144,6 +150,7 @@ def start_run(
         detach=detach,
         retry_failed=run.retry_failed,
         shows_results=run.shows_results,
+        command=run.command,
     )
     try:
         drive_run(work, run_dir, placement, telling, output)
@@ -153,6 +160,16 @@ def start_run(
         raise
     if detach:
         leave_run(run_dir, manner.controller, executor)
+
+
+def _print_outlook(recipe: Recipe, estimates: Mapping[str, JobEstimate], output: Output) -> None:
+    for name, estimate in estimates.items():
+        if line := estimate.problem or estimate.summary:
+            print(f"{name}: {line}", file=sys.stderr)
+    sys.stderr.writelines(f"{line}\n" for line in describe_task_limits(recipe))
+    if recipe.budget and not (output.quiet or output.json):
+        with stdout_to_stderr():
+            print_budget(asdict(recipe.budget))
 
 
 def _warn_of_stale_modules(recipe: Recipe) -> None:
@@ -209,6 +226,7 @@ class DriverArguments:
     retry_failed: bool = False
     relay: Callable[[], bool] | None = None
     shows_results: bool = True
+    command: SavedCommand | None = None
 
 
 def drive_run(
@@ -219,6 +237,12 @@ def drive_run(
     try:
         with Notifier(run_dir, telling, work.executor, redactor) as notifier:
             _drive_and_report(work, run_dir, placement, notifier, output)
+    except KeyboardInterrupt as interrupt:
+        run = shlex.quote(run_dir)
+        interrupt.add_note(f"the same command or `tokenmill resume {run}` continues")
+        if work.executor.queues:
+            interrupt.add_note(f"tasks in the queue keep running until `tokenmill cancel {run}`")
+        raise
     except (StorageError, OSError) as error:
         if full := full_disk_error(error, run_dir):
             raise full from error
@@ -235,6 +259,8 @@ def _drive_and_report(
         nonlocal watcher
         notifier.follow(statuses)
         if watcher is None:  # the run folder exists from the first call on
+            if work.command:
+                save_command(run_dir, work.command)
             save_placement(run_dir, placement)
             save_notify_options(run_dir, notifier.options)
             watcher = Watcher(run_dir)

@@ -38,7 +38,9 @@ ControllerOption = Annotated[
 SetOption = Annotated[
     list[str] | None,
     typer.Option(
-        "--set", metavar="KEY=VALUE", help="Override a value by dotted path; KEY+={…} merges. Repeatable."
+        "--set",
+        metavar="KEY=VALUE",
+        help="Change a value, by its dotted key or the end of it; KEY+={...} merges. Repeatable.",
     ),
 ]
 

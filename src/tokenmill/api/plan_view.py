@@ -26,6 +26,7 @@ from tokenmill.executors.planning.shortages import describe_memory_shortages
 from tokenmill.html import units
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.tables import print_plan
+from tokenmill.recipes import full_overrides
 from tokenmill.recipes.upgrades import load_for_run
 
 __all__ = ["RunPlan", "show_plan"]
@@ -49,6 +50,7 @@ def load_for_plan(
     recipe: str, run_dir: str, overrides: Sequence[str], hardware: str, output: Output
 ) -> Recipe:
     """Load a recipe and check it as a run would; print how it differs from the one in the run folder."""
+    overrides = full_overrides(recipe, overrides)
     loaded, recipe = load_for_run(recipe, overrides, run_dir)
     for sentence in changed_jobs(loaded, run_dir):
         print(sentence, file=sys.stderr)

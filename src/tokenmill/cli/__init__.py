@@ -14,6 +14,7 @@ is one block on stderr; the exit code is 1, or 2 for wrong usage. The work that 
 
 import atexit
 import importlib
+import shlex
 from collections.abc import Iterator
 from gc import freeze, set_threshold  # the submodule cli.gc would replace a global named gc
 from typing import Any
@@ -26,39 +27,65 @@ from tokenmill.values import missing_package
 
 __all__ = ["COMMANDS", "app", "main"]
 
-COMMANDS = {
-    "recipes": "list the recipes, or show the inputs and jobs of one; --copy",
-    "plan": "show what would be done; nothing is written or submitted",
-    "run": "run a recipe, or continue a run",
-    "fetch": "copy a remote input into a folder, for nodes without internet",
-    "status": "show the progress of a run, or list the runs in folders; --watch",
-    "alerts": "list restarts, stalls and other events of a run; --send",
-    "ui": "show runs in a browser: live curves, logs, scores, comparisons",
-    "logs": "print the logs of attempts",
-    "attach": "follow the log of a running attempt; --shell",
-    "resume": "continue a run, and try failed shards again",
-    "drive": "drive a run whose driver has ended",
-    "checkpoint": "save a checkpoint of a running training; --wait",
-    "cancel": "stop running and queued tasks",
-    "nodes": "list the nodes that a run avoids; --exclude, --clear",
-    "report": "write report.json and report.html",
-    "sync": "send curves and scores to W&B, TensorBoard, MLflow or trackio",
-    "inspect": "show what was kept and dropped, by domain; --search",
-    "tokens": "show a token shard or a run's examples as text; --verify",
-    "samples": "show the documents of a training's step; --loss",
-    "evaluate": "score models on benchmarks; compare models and training runs",
-    "generate": "continue or answer prompts with a model",
-    "chat": "talk to a model in the terminal",
-    "serve": "serve a model: OpenAI's API and a chat page",
-    "export": "write a model for Hugging Face, PEFT or llama.cpp (GGUF)",
-    "site": "show the values of a SLURM site; --probe writes a first file",
-    "doctor": "check the nodes, kernels and links of a cluster; run it first",
-    "fields": "list blocks, or the options of a block or an entry",
-    "explain": "explain the state of a job or a shard",
-    "verify": "compare every committed file with its record; --repair",
-    "gc": "remove files that no record refers to",
+_GROUPS = {
+    "Run recipes": {
+        "recipes": "list the recipes, or show the inputs and jobs of one; --copy",
+        "plan": "show what would be done; nothing is written or submitted",
+        "run": "run a recipe, or continue a run",
+        "status": "show the progress of a run, or list the runs in folders; --watch",
+        "logs": "print the logs of attempts",
+        "resume": "continue a run, and try failed shards again; --set",
+        "cancel": "stop running and queued tasks",
+    },
+    "Use models": {
+        "evaluate": "score models on benchmarks; compare models and training runs",
+        "generate": "continue or answer prompts with a model",
+        "chat": "talk to a model in the terminal",
+        "serve": "serve a model: OpenAI's API and a chat page",
+        "export": "write a model for Hugging Face, PEFT or llama.cpp (GGUF)",
+    },
+    "Inspect runs and data": {
+        "ui": "show runs in a browser: live curves, logs, scores, comparisons",
+        "report": "write report.json and report.html",
+        "explain": "explain why a job waits, or why a shard has failed",
+        "alerts": "list restarts, stalls and other events of a run; --send",
+        "attach": "follow the log of a running attempt; --shell",
+        "inspect": "show what was kept and dropped, by domain; --search",
+        "tokens": "show a token shard or a run's examples as text; --verify",
+        "samples": "show the documents of a training's step; --loss",
+        "fields": "list the options of a recipe's job, a block or an entry",
+        "sync": "send curves and scores to W&B, TensorBoard, MLflow or trackio",
+    },
+    "Set up and maintain": {
+        "site": "show the values of a SLURM site; --probe writes a first file",
+        "doctor": "check the nodes, kernels and links of a new cluster",
+        "fetch": "copy a remote input into a folder, for nodes without internet",
+        "nodes": "list the nodes that a run avoids; --exclude, --clear",
+        "checkpoint": "save a checkpoint of a running training; --wait",
+        "drive": "drive a run whose driver has ended",
+        "verify": "compare every committed file with its record; --repair",
+        "gc": "remove files that no record refers to",
+    },
 }
+COMMANDS = {name: line for group in _GROUPS.values() for name, line in group.items()}
 """Command -> its line in ``--help``, in this order."""
+_EXAMPLES = {
+    "Run recipes": "run own-model --set inputs.documents=my-texts",
+    "Use models": "chat HuggingFaceTB/SmolLM2-135M-Instruct",
+    "Inspect runs and data": "explain runs/own-model train",
+    "Set up and maintain": "site --probe > cluster.yaml",
+}
+_GUESSES = {
+    "train": "recipes own-model",
+    "pretrain": "recipes llama-1.2b",
+    "finetune": "recipes sft",
+    "fine-tune": "recipes sft",
+    "compare": "ui runs",
+    "list": "status runs",
+    "stop": "cancel RUN",
+    "version": "--version",
+}
+"""A word that other programs have as a command -> the command to try."""
 VERBS = {name: (name, summary) for name, summary in COMMANDS.items()}
 """The module and the line of each command.
 
@@ -101,9 +128,32 @@ class _LazyGroup(TyperGroup):
     def get_command(self, ctx: object, cmd_name: str) -> Any:
         return self.commands[cmd_name] if cmd_name in COMMANDS else None
 
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        name = args[0]
+        if name not in COMMANDS and not ctx.resilient_parsing:
+            if name == "help":
+                return self.resolve_command(ctx, [*args[1:], "--help"])
+            if advice := _guess_command(name):
+                ctx.fail(f"No such command {name!r}. Try `tokenmill {advice}`.")
+        return super().resolve_command(ctx, args)
+
     def format_commands(self, ctx: object, formatter: Any) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl(list(COMMANDS.items()))
+        width = max(map(len, COMMANDS))
+        for title, group in _GROUPS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), line) for name, line in group.items()])
+                formatter.write_text(f"$ tokenmill {_EXAMPLES[title]}")
+        formatter.write_paragraph()
+        formatter.write_text("Begin with `tokenmill recipes`. `tokenmill COMMAND -h` lists the options.")
+
+
+def _guess_command(word: str) -> str:
+    """Return what to type in place of a word that is no command; empty if nothing is known."""
+    from tokenmill.recipes import list_recipes  # deferred: only a mistake needs it
+
+    if word in list_recipes() or word.endswith((".yaml", ".yml")):
+        return f"run {shlex.quote(word)}"
+    return _GUESSES.get(word, "")
 
 
 app.info.cls = _LazyGroup

@@ -16,7 +16,16 @@ from tokenmill.api.options import ControllerOption, DetachOption, Output, SetOpt
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.inputs.cache import cached_listings
 
-__all__ = ["ControllerOption", "DetachOption", "Output", "RunArgument", "SetOption", "app", "show_errors"]
+__all__ = [
+    "ControllerOption",
+    "DetachOption",
+    "Output",
+    "RunArgument",
+    "SetOption",
+    "app",
+    "choose_run_dir",
+    "show_errors",
+]
 
 
 app = typer.Typer(
@@ -24,7 +33,8 @@ app = typer.Typer(
     add_completion=False,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
-    context_settings={"max_content_width": 120},  # a command's help is a sentence; 80 columns would cut most
+    # a command's help is a sentence; 80 columns would cut most
+    context_settings={"max_content_width": 120, "help_option_names": ["-h", "--help"]},
 )
 
 
@@ -66,12 +76,8 @@ def show_errors(debug: bool) -> Iterator[None]:
         yield
     except typer.Exit:
         raise
-    except KeyboardInterrupt:
-        print(
-            "interrupted; the same command or `tokenmill resume RUN` continues. Tasks in SLURM's queue keep "
-            "running; `tokenmill cancel` ends them",
-            file=sys.stderr,
-        )
+    except KeyboardInterrupt as interrupt:  # the driver of a run notes how to continue
+        print("interrupted", *getattr(interrupt, "__notes__", ()), sep="; ", file=sys.stderr)
         raise typer.Exit(130) from None
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -92,7 +98,10 @@ RecipeArgument = Annotated[
     str, typer.Argument(help="A recipe file, or a name that `tokenmill recipes` lists.")
 ]
 RunArgument = Annotated[str, typer.Argument(help="Folder of the run.")]
-RunOption = Annotated[str, typer.Option("--run-dir", help="Folder of the run; new, or to continue.")]
+RunOption = Annotated[
+    str | None,
+    typer.Option("--run-dir", help="Folder of the run; new, or to continue. Default: runs/RECIPE."),
+]
 SweepOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -101,6 +110,16 @@ SweepOption = Annotated[
         help="Run with each of these values, and compare. Repeatable: every combination is a member.",
     ),
 ]
+
+
+def choose_run_dir(recipe: str, run_dir: str | None) -> str:
+    """Return the folder that ``--run-dir`` names, or one that is named after the recipe's file.
+
+    >>> choose_run_dir("llama-1.2b", None), choose_run_dir("recipes/mine.yaml", None)
+    ('runs/llama-1.2b', 'runs/mine')
+    """
+    name = os.path.basename(recipe).removesuffix(".yaml").removesuffix(".yml")
+    return f"runs/{name}" if run_dir is None else run_dir
 
 
 def _print_version(wanted: bool) -> None:

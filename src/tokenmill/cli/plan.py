@@ -13,7 +13,15 @@ from tokenmill.api.estimates import (
 )
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.plan_view import load_for_plan, show_plan
-from tokenmill.cli.command import Output, RecipeArgument, RunOption, SetOption, SweepOption, command
+from tokenmill.cli.command import (
+    Output,
+    RecipeArgument,
+    RunOption,
+    SetOption,
+    SweepOption,
+    choose_run_dir,
+    command,
+)
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.errors import ConfigError
 from tokenmill.executors.inputs.downloads import download_models
@@ -31,7 +39,7 @@ class PlanOptions(EstimateOptions):
 @command
 def plan(
     recipe: RecipeArgument,
-    run_dir: RunOption,
+    run_dir: RunOption = None,
     overrides: SetOption = None,
     *,
     rehearsal: SimulationOptions,
@@ -40,6 +48,7 @@ def plan(
     output: Output,
 ) -> None:
     """Show jobs, shards, scripts, core-hours and training estimates; only --pilot runs anything."""
+    run_dir = choose_run_dir(recipe, run_dir)
     overrides = [*(overrides or ()), *recipes.overrides_of_options(foresight.sweep or ())]
     has_pilot = rehearsal.pilot or rehearsal.pilot_share > 0
     if has_pilot and foresight.only_layouts:

@@ -33,11 +33,27 @@ from tokenmill.executors.job import Recipe
 from tokenmill.html.units import printable
 from tokenmill.operations.tables import print_heading, terminal_width
 from tokenmill.recipes import find_recipe, list_recipes, load_outline, recipe_of_values
+from tokenmill.recipes.draft import is_shipped
+from tokenmill.recipes.keys.short import find_model_input
 
 __all__ = ["STAGES", "recipes"]
 
 STAGES = ("End to end", "Data", "Training", "Evaluation", "Alignment", "Inference", "Cluster")
 """Stages that a recipe's first line may name, in the order of the list."""
+_MAIN_RECIPES = [
+    "quickstart",
+    "own-model",
+    "chat-model",
+    "web",
+    "tokens",
+    "llama-1.2b",
+    "evaluate",
+    "sft",
+    "dpo",
+    "verifiable-rewards",
+    "batch",
+]
+"""The recipes that most users need, in the order of the list; it only names the other shipped ones."""
 _NO_STAGE = "Other"
 _MIN_COLUMN_WIDTH = 16
 _SHELL_WORD = r"""(?:'[^']*'|"[^"]*"|\S)+"""
@@ -66,6 +82,9 @@ def recipes(
         typer.Option("--copy", metavar="FILE", help="Write a copy of the recipe to edit; never overwrites."),
     ] = None,
     *,
+    show_all: Annotated[
+        bool, typer.Option("--all", help="Describe every recipe, not only the main ones.")
+    ] = False,
     output: Output,
 ) -> None:
     """Show the inputs and jobs of a recipe and how to run it; without NAME list the recipes by stage."""
@@ -77,7 +96,7 @@ def recipes(
         )
     if not name:
         rows = _list()
-        output.show(rows, lambda: _print_list(rows), "\n".join(row["name"] for row in rows))
+        output.show(rows, lambda: _print_list(rows, show_all), "\n".join(row["name"] for row in rows))
         return
     about = _describe(name)
     if copy is None:
@@ -238,13 +257,28 @@ def _write_copy(source: str, name: str, target: str) -> None:
         raise ConfigError("the file exists already", where=option, fix="choose another name, or remove it")
 
 
-def _print_list(rows: Sequence[Mapping[str, str]]) -> None:
+def _print_list(rows: Sequence[Mapping[str, str]], show_all: bool) -> None:
     print("Recipes, by stage")
-    width = max((len(row["name"]) for row in rows), default=0)
-    for stage, group in itertools.groupby(rows, lambda row: row["stage"]):
-        print_heading(stage or _NO_STAGE)
-        _print_rows([(row["name"].ljust(width), row["summary"]) for row in group])
+    rows = sorted(rows, key=lambda row: _natural_order(row["name"]))
+    main = [row for name in _MAIN_RECIPES for row in rows if row["name"] == name and is_shipped(row["file"])]
+    described = rows if show_all else [*main, *(row for row in rows if not is_shipped(row["file"]))]
+    width = max((len(row["name"]) for row in described), default=0)
+    for stage in (*STAGES, ""):
+        lines = [(row["name"], row["summary"]) for row in described if row["stage"] == stage]
+        if others := [row["name"] for row in rows if row["stage"] == stage and row not in described]:
+            lines.append(("", f"also: {', '.join(others)}") if lines else (", ".join(others), ""))
+        if lines:
+            print_heading(stage or _NO_STAGE)
+            _print_rows([(name.ljust(width), text) for name, text in lines])
     print("\n`tokenmill recipes NAME` shows inputs and jobs; --copy FILE writes a copy.")
+    if not show_all:
+        print("`tokenmill recipes --all` describes every recipe.")
+
+
+def _natural_order(name: str) -> tuple[str, float]:
+    """Return a key that sorts models by their size: llama-135m, llama-1.2b, llama-32b."""
+    match = re.fullmatch(r"(.*-)(\d+(?:\.\d+)?)([mb])", name)
+    return (match[1], float(match[2]) * (1000 if match[3] == "b" else 1)) if match else (name, 0)
 
 
 def _print_recipe(about: Mapping[str, Any]) -> None:
@@ -254,7 +288,8 @@ def _print_recipe(about: Mapping[str, Any]) -> None:
     _print_paragraphs(about["description"], "")
     if about["inputs"]:
         print_heading("Inputs")
-        _print_rows([_input_row(item) for item in about["inputs"]])
+        model = find_model_input([item["name"] for item in about["inputs"]])
+        _print_rows([_input_row(item, model) for item in about["inputs"]])
     print_heading("Jobs")
     jobs = [(job["name"], job["entry"], ", ".join(job["after"]) or "-") for job in about["jobs"]]
     _print_rows([("job", "entry", "after"), *jobs])
@@ -263,9 +298,10 @@ def _print_recipe(about: Mapping[str, Any]) -> None:
     _print_paragraphs(about["notes"], "  ", is_after_command=True)
 
 
-def _input_row(item: Mapping[str, Any]) -> tuple[str, str, str]:
+def _input_row(item: Mapping[str, Any], model: str) -> tuple[str, str, str]:
     default = f"(default: {', '.join(item['default'])})" if item["default"] else ""
-    return item["name"], "required" if item["required"] else "optional", f"{item['description']} {default}"
+    name = "model" if item["name"] == model else item["name"]
+    return name, "required" if item["required"] else "optional", f"{item['description']} {default}"
 
 
 def _print_copy(about: Mapping[str, Any], target: str) -> None:

@@ -8,26 +8,33 @@ import typer
 from tokenmill import recipes, storage
 from tokenmill.api.driving import (
     DriverArguments,
+    RecipeRun,
     ReleaseOption,
+    RunMode,
     drive_run,
     leave_run,
     releasing,
+    start_run,
     with_secrets,
 )
 from tokenmill.api.notifications import NotifyOptions, load_notify_options, warn_of_unsaved_targets
 from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
+from tokenmill.api.saved_command import load_changed, read_command
 from tokenmill.api.used_weights import print_commits
 from tokenmill.cli.command import (
     ControllerOption,
     DetachOption,
     Output,
     RunArgument,
+    SetOption,
     command,
 )
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.executors.backends.capabilities import FreezesCode
 from tokenmill.executors.control.controller import check_kind
 from tokenmill.executors.inputs.downloads import download_models
+from tokenmill.executors.job import Recipe
+from tokenmill.executors.quota.intermediates import with_release
 from tokenmill.executors.run_state import read_run
 
 __all__: list[str] = []
@@ -35,7 +42,7 @@ __all__: list[str] = []
 
 @dataclass(frozen=True, kw_only=True)
 class ResumeOptions(PlacementOptions):
-    """Options that select the executor, and the code that it runs."""
+    """Options that select the executor and the code that it runs, and change values."""
 
     update_code: Annotated[
         bool,
@@ -44,6 +51,7 @@ class ResumeOptions(PlacementOptions):
             help="On SLURM, freeze today's code for new tasks; queued and running ones keep what they have.",
         ),
     ] = False
+    overrides: SetOption = None
 
 
 @command
@@ -57,14 +65,30 @@ def resume(
     telling: NotifyOptions,
     output: Output,
 ) -> None:
-    """Continue a run and retry failed shards, with the executor and the frozen code that it last used."""
+    """Continue a run and retry failed shards, with the values, executor and frozen code that it last had."""
     given = asdict(placement)
     update_code = given.pop("update_code", False)  # it is not saved for later commands
+    if overrides := given.pop("overrides", None):
+        read_command(run_dir)  # without one, the run's frozen code may not know the option
     chosen = load_placement(run_dir, PlacementOptions(**given))
     if not update_code:
         use_frozen_code(run_dir, chosen, "resume")
     serve_torchrun_rank(chosen, run_dir)
     loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], storage.join(run_dir, "run.json"))
+    if overrides:
+        changed, file, saved = load_changed(run_dir, overrides)
+        run = RecipeRun(
+            recipe=releasing(changed) if release or _has_released(loaded) else changed,
+            run_dir=run_dir,
+            file=file,
+            overrides=saved.overrides,
+            command=saved,
+            keeps_code=not update_code,
+            retry_failed=True,
+        )
+        manner = RunMode(detach=detach, controller=controller)
+        start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
+        return
     executor = make_executor(chosen, run_dir)
     if isinstance(executor, FreezesCode):
         executor.code.keeps_snapshot = not update_code
@@ -79,3 +103,9 @@ def resume(
     drive_run(work, run_dir, chosen, load_notify_options(run_dir, telling), output)
     if detach:
         leave_run(run_dir, controller, executor)
+
+
+def _has_released(recorded: Recipe) -> bool:
+    """Return whether an earlier ``run`` or ``resume`` had ``--release``."""
+    ports = [set(job.release) for job in recorded.jobs]
+    return any(ports) and ports == [set(job.release) for job in with_release(recorded).jobs]

@@ -5,6 +5,7 @@
     loading            reads recipes and sites, and lists the passes in their order
     draft              the value that every pass takes and returns
     overrides          applies ``--set``, and refuses what would have no effect
+    keys/              finds the full key of a short one
     references         resolves ``${jobs.…}`` and ``${inputs.…}``
     building           imports every entry, builds its config and checks the names in the graph
     upgrades           loads a recipe for a run folder, in the edition that the run began with
@@ -38,6 +39,7 @@ from tokenmill.executors.named_files import find
 from tokenmill.recipes.building import check_packages, recipe_of_run
 from tokenmill.recipes.loading import (
     find_recipe,
+    full_overrides,
     list_recipes,
     load_outline,
     load_recipe,
@@ -51,6 +53,7 @@ __all__ = [
     "check_packages",
     "find",
     "find_recipe",
+    "full_overrides",
     "list_recipes",
     "load_outline",
     "load_recipe",

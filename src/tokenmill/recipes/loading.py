@@ -27,6 +27,7 @@ from tokenmill.recipes.external_models import (
     with_import_memory,
 )
 from tokenmill.recipes.given_tokenizer import use_given_tokenizers
+from tokenmill.recipes.keys.short import expand_overrides
 from tokenmill.recipes.overrides import (
     apply_overrides,
     apply_pending_overrides,
@@ -45,6 +46,7 @@ from tokenmill.recipes.sweep.section import overrides_of_mapping, read_section
 __all__ = [
     "PASSES",
     "find_recipe",
+    "full_overrides",
     "list_recipes",
     "load_outline",
     "load_recipe",
@@ -175,7 +177,8 @@ def load_recipe(
             that is ``[]`` in the file is optional: jobs see no files of it. ``${jobs.JOB.KEY…}`` is a copy
             of that value, after the overrides; ``${jobs.JOB.KEY…:-VALUE}`` is VALUE if the job has no such
             key. Suites and benchmarks that are named in place of a job's ``items`` are fetched.
-        overrides: ``key.key=value``, or ``key.key+=mapping`` to merge; the value is YAML.
+        overrides: ``key.key=value``, or ``key.key+=mapping`` to merge; the value is YAML. A key may be
+            short, if it fits only one.
         need_inputs: whether the recipe's inputs must exist; a simulation needs none.
         sweep: dotted key -> its values, added to the section ``sweep``; it may have that section's options.
 
@@ -198,7 +201,8 @@ def recipe_of_values(
     edition: int | None = None,
 ) -> Recipe:
     """Return the recipe of a file's values, with the defaults of an edition; otherwise as ``load_recipe``."""
-    section, values, overrides = read_section(values, [*overrides, *overrides_of_mapping(sweep or {})])
+    overrides = expand_overrides(values, [*overrides, *overrides_of_mapping(sweep or {})])
+    section, values, overrides = read_section(values, overrides)
     read = functools.partial(read_draft, values, need_inputs=need_inputs, edition=edition)
     recipe = load_sweep(section, values, overrides, read, _finish) if section else _finish(read(overrides))
     if need_inputs:
@@ -253,10 +257,29 @@ def read_draft(
     )
 
 
-def replaced_mappings(path: str, overrides: Sequence[str]) -> list[str]:
-    """Return a note for each override that drops values of a recipe, or changes more than its own key."""
-    values = config.load_yaml(find_recipe(path))
-    return [note for text in overrides for note in describe_side_effects(values, text)]
+def full_overrides(path: str, overrides: Sequence[str]) -> list[str]:
+    """Return the overrides of a recipe with their full keys.
+
+    Raises:
+        ConfigError: a short key fits no key of the recipe, or several.
+    """
+    return expand_overrides(config.load_yaml(find_recipe(path)), overrides)
+
+
+def replaced_mappings(path: str, overrides: Sequence[str], *, after: Sequence[str] = ()) -> list[str]:
+    """Return a note for each override that drops values, changes more than its key, or has a short key.
+
+    ``after`` has the overrides of an earlier command, whose values can be dropped too.
+    """
+    values, _ = apply_overrides(config.load_yaml(find_recipe(path)), after)
+    notes = []
+    for text, full in zip(overrides, expand_overrides(values, overrides), strict=True):
+        key = text.partition("=")[0].removeprefix("sweep.")
+        full_key = full.partition("=")[0].removeprefix("sweep.")
+        if full_key.startswith("jobs.") and not key.startswith(("jobs.", "budget.")):
+            notes.append(f"{key.removesuffix('+')} is short for {full_key.removesuffix('+')}")
+        notes += describe_side_effects(values, full)
+    return notes
 
 
 def load_outline(values: config.Values) -> Recipe:

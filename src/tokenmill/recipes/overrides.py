@@ -12,6 +12,7 @@ from tokenmill.recipes.references import resolve_job_references
 from tokenmill.recipes.samplers import SAMPLER_JOB
 
 __all__ = [
+    "RECIPE_KEYS",
     "ROBOTS_JOBS",
     "apply_overrides",
     "apply_pending_overrides",
@@ -22,7 +23,7 @@ __all__ = [
 
 ROBOTS_JOBS = ("robots_records", "robots_index")
 """The jobs that the input ``robots_txt`` adds, in a later pass than the other added jobs."""
-_RECIPE_KEYS = (
+RECIPE_KEYS = (
     "name",
     "inputs",
     "jobs",
@@ -35,7 +36,8 @@ _RECIPE_KEYS = (
 )
 _WITHOUT_SECTION = {
     "benchmarks": "after the run: tokenmill evaluate RUN --suite NAME",
-    "budget": "the recipe chat-model has one; a job size takes --set jobs.size.config.minutes=N",
+    "budget": "chat-model has one, and own-model takes --set budget.minutes=N; other trainings take "
+    "--set num_steps=N, and `tokenmill plan` tells their time",
 }
 """The advice for an override of a section that the recipe lacks, by the section's name."""
 
@@ -154,8 +156,8 @@ def _check_overrides(mapping: Mapping[str, Any], overrides: Sequence[str]) -> No
     """Refuse an override that would create a job or an input which the recipe does not have."""
     for text in overrides:
         path, value = config.parse_override(text)
-        if path[0] not in _RECIPE_KEYS:
-            raise config.unknown("key", path[0], _RECIPE_KEYS, f"--set {text}")
+        if path[0] not in RECIPE_KEYS:
+            raise config.unknown("key", path[0], RECIPE_KEYS, f"--set {text}")
         if path[0] in _WITHOUT_SECTION and path[0] not in mapping:
             fix = _WITHOUT_SECTION[path[0]]
             raise ConfigError(f"the recipe has no section {path[0]}", where=f"--set {text}", fix=fix)

@@ -1,7 +1,7 @@
 """Loading of a recipe for a run folder, so that the command that began a run continues it after an upgrade.
 
-A run records its jobs, but not the ``--set`` that made them. So the command is applied to each edition of the
-recipe, and the edition of which the run has the most jobs is taken; of equal ones, the latest.
+A run does not record its edition. So the command is applied to each edition of the recipe, and the edition
+of which the run has the most jobs is taken; of equal ones, the latest.
 """
 
 import contextlib

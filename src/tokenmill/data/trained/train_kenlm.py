@@ -101,7 +101,8 @@ def _program(name: str, config: TrainKenlmConfig) -> str:
         raise ConfigError(
             f"KenLM's program {name} was not found",
             where=config.programs or "PATH",
-            fix="build it with tools/build_kenlm, then --set jobs.JOB.config.programs=FOLDER/bin",
+            fix="build github.com/kpu/kenlm (in a checkout: tools/build_kenlm), "
+            "then --set jobs.JOB.config.programs=FOLDER/bin",
         )
     return path
 

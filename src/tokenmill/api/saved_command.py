@@ -1,0 +1,154 @@
+"""The recipe and the overrides that a run was last given, so that ``resume --set`` can add to them.
+
+``run.json`` has the finished jobs, in which references and budgets are already resolved. A value that was
+changed there would not reach the values that follow from it, so the recipe is loaded again instead.
+"""
+
+import contextlib
+import os
+import shlex
+import sys
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+from tokenmill import config, recipes, storage
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.graph import lay_out
+from tokenmill.executors.inputs.finder import HOME
+from tokenmill.executors.job import Recipe
+from tokenmill.executors.run_state import read_run
+from tokenmill.recipes.draft import is_shipped
+from tokenmill.recipes.upgrades import load_for_run
+
+__all__ = ["SavedCommand", "describe_command", "load_changed", "read_command", "save_command"]
+
+_FILE = "command.json"
+
+
+@dataclass(frozen=True, kw_only=True)
+class SavedCommand:
+    """The arguments of ``run`` that decide its jobs."""
+
+    recipe: str
+    """The name of a shipped recipe, or the URL of a file."""
+    overrides: tuple[str, ...]
+    """Every ``--set`` and ``--sweep``, with its full key."""
+    working_dir: str
+    """The folder from which relative paths begin."""
+    text: str = ""
+    """The content of the file, which may be edited for the next run; empty for a shipped recipe."""
+
+
+def describe_command(recipe: str, overrides: Sequence[str]) -> SavedCommand:
+    """Return what is saved of a command that is given here and now."""
+    url = storage.absolute(recipes.find_recipe(recipe))
+    command = SavedCommand(recipe=Path(url).stem, overrides=tuple(overrides), working_dir=os.getcwd())
+    if is_shipped(url) and url == _shipped_file(command.recipe):
+        return command
+    return replace(command, recipe=url, text=storage.read_text(url))
+
+
+def save_command(run_dir: str, command: SavedCommand) -> None:
+    """Write a command into the folder of the run that it has begun or changed."""
+    storage.write_atomic(storage.join(run_dir, _FILE), storage.dump_json(asdict(command), indent=1))
+
+
+def read_command(run_dir: str) -> SavedCommand:
+    """Return the last command of a run.
+
+    Raises:
+        ConfigError: the run has not saved one.
+    """
+    name = read_run(run_dir)["name"]
+    url = storage.join(run_dir, _FILE)
+    if not storage.exists(url):
+        raise ConfigError(
+            "the run has not saved its command: an earlier release began it, or another command than `run`",
+            where=url,
+            fix="repeat that command with the new --set added, such as: "
+            f"{shlex.join(['tokenmill', 'run', name, '--run-dir', run_dir])} --set …",
+        )
+    return config.build(SavedCommand, storage.read_json(url), url)
+
+
+def load_changed(run_dir: str, overrides: Sequence[str]) -> tuple[Recipe, str, SavedCommand]:
+    """Return a run's recipe with further overrides, the file that it comes from, and the command to save.
+
+    Raises:
+        ConfigError: an override is wrong, or more would change than the overrides ask for.
+    """
+    saved = read_command(run_dir)
+    run_url = storage.absolute(run_dir)
+    file = _find_file(saved, run_url)
+    new = recipes.full_overrides(file, overrides)
+    for note in recipes.replaced_mappings(file, overrides, after=saved.overrides):
+        print(note, file=sys.stderr)
+    replaced = {config.parse_override(text)[0] for text in new if not config.is_merge(text)}
+    kept = [text for text in saved.overrides if config.parse_override(text)[0] not in replaced]
+    folder = saved.working_dir if os.access(saved.working_dir, os.X_OK) else os.getcwd()
+    changed = replace(saved, overrides=(*kept, *new), working_dir=folder)
+    if not os.path.samefile(folder, "."):
+        _refuse_relative_inputs(new, folder, run_url)
+    with contextlib.chdir(folder):
+        with contextlib.suppress(InputError):  # an input has moved, and an override may say where to
+            _refuse_other_jobs(load_for_run(file, saved.overrides, run_url)[0], changed, run_url)
+        return *load_for_run(file, changed.overrides, run_url), changed
+
+
+def _shipped_file(name: str) -> str:
+    return str(HOME / "configs" / "recipes" / f"{name}.yaml")
+
+
+def _find_file(saved: SavedCommand, run_url: str) -> str:
+    """Return a file with the recipe as the run was given it."""
+    if not saved.text:
+        return _shipped_file(saved.recipe)
+    with contextlib.suppress(InputError, OSError):  # it is deleted, or is a colleague's
+        if storage.read_text(saved.recipe) == saved.text:
+            return saved.recipe
+    copy = storage.join(run_url, "code", "recipe.yaml")
+    storage.write_atomic(copy, saved.text.encode())
+    print(
+        f"{saved.recipe} has changed or is gone, and the run keeps the recipe that it was given: {copy}. "
+        "`tokenmill run` takes the changes of a file",
+        file=sys.stderr,
+    )
+    return copy
+
+
+def _refuse_relative_inputs(overrides: Sequence[str], folder: str, run_url: str) -> None:
+    """Refuse a new input that would be searched in the run's working folder, where it was not typed."""
+    for text in overrides:
+        path, value = config.parse_override(text)
+        items = value if isinstance(value, list) else [value]
+        is_relative = any(storage.is_local(str(item)) and str(item)[:1] not in "/~" for item in items)
+        if "inputs" in path[:2] and is_relative:
+            again = shlex.join(["tokenmill", "resume", run_url, *_as_options(overrides)])
+            raise ConfigError(
+                "the relative paths of this run begin in another folder",
+                where=f"--set {text}",
+                expected=folder,
+                got=os.getcwd(),
+                fix=f"give an absolute path, or: cd {shlex.quote(folder)} && {again}",
+            )
+
+
+def _refuse_other_jobs(unchanged: Recipe, command: SavedCommand, run_url: str) -> None:
+    """Refuse to go on if the saved command alone would begin jobs anew."""
+    recorded = {job["name"]: job["identity"] for job in read_run(run_url)["jobs"]}
+    nodes = lay_out(unchanged, run_url)
+    if others := [name for name, node in nodes.items() if node.identity != recorded.get(name)]:
+        words = ["tokenmill", "run", command.recipe, "--run-dir", run_url, *_as_options(command.overrides)]
+        raise ConfigError(
+            "jobs would begin anew even without --set: the recipe, a model or run that it names, or the "
+            "cores of its budget have changed",
+            where=run_url,
+            got=", ".join(others),
+            fix="resume without --set; or accept that, with your --executor and --site: "
+            f"cd {shlex.quote(command.working_dir)} && {shlex.join(words)}",
+        )
+
+
+def _as_options(overrides: Sequence[str]) -> list[str]:
+    return [word for text in overrides for word in ("--set", text)]

@@ -1,0 +1,171 @@
+"""Short keys of ``--set``, and the spellings that are alike in every recipe.
+
+A short key is a full one with some of its leading parts left out: ``seed`` and ``train.seed`` both fit
+``jobs.train.config.seed``. It is taken only if it fits one key; inputs and the budget come before the jobs.
+
+>>> values = config.parse_yaml("inputs: {checkpoint: null, documents: null}", "example")
+>>> expand_overrides(values, ["documents=texts", "inputs.model=runs/base"])
+['inputs.documents=texts', 'inputs.checkpoint=runs/base']
+"""
+
+import contextlib
+import dataclasses
+import difflib
+import shlex
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from tokenmill import config
+from tokenmill.errors import ConfigError
+from tokenmill.executors.job import Job
+from tokenmill.executors.ports import role_of_entry
+from tokenmill.recipes.benchmarks_config import BenchmarksConfig
+from tokenmill.recipes.budget.config import BudgetConfig
+from tokenmill.recipes.keys.options import OptionKey, find_job_keys, find_keys
+from tokenmill.recipes.overrides import RECIPE_KEYS
+from tokenmill.recipes.sweep.section import SweepOptions
+
+__all__ = ["expand_overrides", "find_model_input"]
+
+_MODEL_INPUTS = ("model", "checkpoint", "checkpoints")
+"""A recipe keeps its own of these names, because the names and identities of its jobs follow from it."""
+_LEARNING_RATES = ("learning_rate", "peak_learning_rate")
+_SYNONYMS = {"learning_rate": _LEARNING_RATES, "lr": ("lr", *_LEARNING_RATES)}
+_MAX_SHOWN = 6
+
+
+def expand_overrides(values: config.Values, overrides: Sequence[str]) -> list[str]:
+    """Return the overrides of a recipe file with their full keys; a full key stays as it is.
+
+    Raises:
+        ConfigError: a short key fits no key of the recipe, or several.
+    """
+    expanded: list[str] = []
+    for text in overrides:
+        path, _ = config.parse_override(text)
+        prefix = path[:1] if _is_swept(path) else ()
+        full = prefix + _expand(values, path[len(prefix) :], text)
+        expanded.append(text if full == path else _with_key(text, full))
+        # An override may add a block whose option a later one names. Its errors are reported when it is
+        # applied for good.
+        if len(full) > 1 and full[0] == "jobs" and full[1] in _section(values, "jobs"):
+            with contextlib.suppress(ConfigError):
+                values = config.override(values, expanded[-1:])
+    return expanded
+
+
+def find_model_input(inputs: Collection[str]) -> str:
+    """Return which of a recipe's inputs ``inputs.model`` means; ``model`` if it has none."""
+    return next((name for name in _MODEL_INPUTS if name in inputs), "model")
+
+
+def _is_swept(path: config.Path) -> bool:
+    """Return whether a key is one that ``--sweep`` varies, and not an option of the sweep."""
+    return path[0] == "sweep" and len(path) > 1 and path[1] not in _names(SweepOptions)
+
+
+def _expand(values: config.Values, path: config.Path, text: str) -> config.Path:
+    inputs = _section(values, "inputs")
+    jobs = {name: job for name, job in _section(values, "jobs").items() if isinstance(job, Mapping)}
+    if path in (("model",), ("inputs", "model")) and (name := find_model_input(inputs)) in inputs:
+        return ("inputs", name)
+    if path == ("budget", "minutes") and "budget" not in values.mapping:
+        sizing = [name for name, job in jobs.items() if _is_sizing(job)]
+        return ("jobs", sizing[0], "config", "minutes") if len(sizing) == 1 else path
+    if path[0] in RECIPE_KEYS:
+        return path
+    if len(path) > 1 and path[0] in jobs and path[1] in _names(Job):
+        return ("jobs", *path)
+    first = [("inputs", str(name)) for name in inputs]
+    first += [("budget", name) for name in _names(BudgetConfig) if "budget" in values.mapping]
+    if found := [full for full in first if full[1:] == path]:
+        return found[0]
+    _refuse_gpus(jobs, path, text)
+    keys = [key for name, job in jobs.items() for key in find_job_keys(name, job)]
+    if "benchmarks" in values.mapping:
+        keys += [key for key in find_keys(BenchmarksConfig, None, ("benchmarks",)) if len(key.path) == 2]
+    return _choose([*(OptionKey(path=full, is_written=True) for full in first), *keys], path, text)
+
+
+def _choose(keys: Sequence[OptionKey], path: config.Path, text: str) -> config.Path:
+    """Return the one key that a short one fits."""
+    keys = sorted(keys, key=lambda key: (not key.is_written, len(key.path)))  # the likely ones first
+    found = [key.path for key in keys if _fits(path, key.path)]
+    if not found and len(path) > 1:
+        found = [(*key.path, path[-1]) for key in keys if key.is_open and _fits(path[:-1], key.path)]
+    if len(found) == 1:
+        return found[0]
+    if found:
+        more = f" and {len(found) - _MAX_SHOWN} more" if len(found) > _MAX_SHOWN else ""
+        raise ConfigError(
+            f"the key {'.'.join(path)!r} fits {len(found)} options",
+            where=_as_typed(text),
+            expected=", ".join(".".join(full) for full in found[:_MAX_SHOWN]) + more,
+            fix=f"name the one that you mean, such as {_as_typed(text, found[0])}",
+        )
+    near = _find_near(keys, path)
+    raise ConfigError(
+        f"unknown key {'.'.join(path)!r}",
+        where=_as_typed(text),
+        expected=f"an input, an option of a job, or a full key below {', '.join(RECIPE_KEYS)}",
+        fix=(f"did you mean {' or '.join(repr('.'.join(full)) for full in near)}? " if near else "")
+        + "`tokenmill fields RECIPE JOB` lists the options",
+    )
+
+
+def _fits(short: config.Path, full: config.Path) -> bool:
+    remaining = iter(full[:-1])
+    return full[-1] in _SYNONYMS.get(short[-1], short[-1:]) and all(part in remaining for part in short[:-1])
+
+
+def _find_near(keys: Sequence[OptionKey], path: config.Path) -> list[config.Path]:
+    """Return up to three full keys that a misspelt or shortened one may stand for."""
+    if len(path) > 1 and (sections := difflib.get_close_matches(path[0], RECIPE_KEYS, 1, 0.75)):
+        return [(sections[0], *path[1:])]
+    word = path[-1].replace("-", "_").removesuffix("_limit")
+    close = difflib.get_close_matches(word, {key.path[-1] for key in keys}, 2, 0.7)
+    near = [key.path for key in keys if f"_{word}_" in f"_{key.path[-1]}_"]
+    near += [key.path for name in close for key in keys if key.path[-1] == name]
+    return sorted(dict.fromkeys(near), key=lambda full: full[0] != "inputs" and path[0] not in full)[:3]
+
+
+def _refuse_gpus(jobs: Mapping[str, Mapping[str, Any]], path: config.Path, text: str) -> None:
+    """Answer ``gpus=4``: as ``resources.gpus`` it would give four GPUs to each rank, which uses one."""
+    gangs = [name for name, job in jobs.items() if job.get("layout") == "gang" and path[:-1] in ((), (name,))]
+    if path[-1] == "gpus" and gangs:
+        count = config.parse_override(text)[1]
+        count = count if isinstance(count, int) else "N"
+        wanted = f"{{tasks: {count}, gpus: 1}}" if count else "{gpus: 0}"
+        raise ConfigError(
+            "a training has one GPU in each of its tasks, so the number of its GPUs is that of its tasks",
+            where=_as_typed(text),
+            fix=f"--set {shlex.quote(f'jobs.{gangs[-1]}.resources+={wanted}')}",
+        )
+
+
+def _is_sizing(job: Mapping[str, Any]) -> bool:
+    """Return whether a job sizes a training by minutes of its own, not by a copy of another job's."""
+    return not isinstance(job.get("config"), str) and role_of_entry(str(job.get("entry"))).name == "size"
+
+
+def _section(values: config.Values, name: str) -> Mapping[str, Any]:
+    section = values.mapping.get(name)
+    return section if isinstance(section, Mapping) else {}
+
+
+def _names(cls: type[Any]) -> list[str]:
+    return [item.name for item in dataclasses.fields(cls)]
+
+
+def _with_key(text: str, path: config.Path) -> str:
+    sign = "+=" if config.is_merge(text) else "="
+    return f"{'.'.join(path)}{sign}{text.partition('=')[2]}"
+
+
+def _as_typed(text: str, other: config.Path = ()) -> str:
+    """Return an override as an option of the command line, with its own key or another."""
+    path, value = config.parse_override(text)
+    if _is_swept(path) and isinstance(value, list):
+        items = ",".join(config.format_value(item, text) for item in value)
+        return "--sweep " + shlex.quote(f"{'.'.join(other or path[1:])}={items}")
+    return f"--set {shlex.quote(_with_key(text, other or path))}"
