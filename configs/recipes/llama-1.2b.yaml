@@ -4,7 +4,7 @@
 # size follow OLMo 2 (arXiv 2501.00656; the 1B of its repository): 4e-4, cosine decay, 2,000 warm-up steps, two million
 # tokens per step. 12,000 steps are 25 billion tokens, twenty per parameter (arXiv 2203.15556).
 #
-#     tokenmill run llama-1.2b --set inputs.tokens=runs/tokens:tokens.train \
+#     tokenmill run llama-1.2b --set inputs.tokens=runs/tokens:merge.tokens \
 #         --set inputs.heldout=runs/tokens:tokens.heldout
 name: llama-1.2b
 

@@ -4,7 +4,7 @@
 # 20 % decay (arXiv 2502.02737). A million tokens per step and 2,000 warm-up steps are our choice. 20,000 steps are 21
 # billion tokens, of its 2,000 billion: set num_steps for more.
 #
-#     tokenmill run llama-135m --set inputs.tokens=runs/tokens:tokens.train \
+#     tokenmill run llama-135m --set inputs.tokens=runs/tokens:merge.tokens \
 #         --set inputs.heldout=runs/tokens:tokens.heldout
 name: llama-135m
 

@@ -5,7 +5,7 @@
 # are those of Olmo 3 32B; warm-up and decay are our choice. 80,000 steps are 670 billion tokens, twenty per parameter
 # (arXiv 2203.15556). On more nodes, add `parallel: {shard_group_size: 64}`.
 #
-#     tokenmill run llama-32b --set inputs.tokens=runs/tokens:tokens.train \
+#     tokenmill run llama-32b --set inputs.tokens=runs/tokens:merge.tokens \
 #         --set inputs.heldout=runs/tokens:tokens.heldout
 name: llama-32b
 

@@ -6,7 +6,7 @@
 # pipeline parallel over four nodes with four interleaved chunks each (arXiv 2104.04473); the output layer costs the
 # last stage about one layer.
 #
-#     tokenmill run llama-70b --set inputs.tokens=runs/tokens:tokens.train \
+#     tokenmill run llama-70b --set inputs.tokens=runs/tokens:merge.tokens \
 #         --set inputs.heldout=runs/tokens:tokens.heldout
 name: llama-70b
 

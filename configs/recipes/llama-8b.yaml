@@ -5,7 +5,7 @@
 # step and the decay to 10 % are our choice. Tensor parallel over pairs of GPUs. 38,000 steps are 160 billion tokens,
 # twenty per parameter (arXiv 2203.15556). `tokenmill plan` shows which other layouts fit.
 #
-#     tokenmill run llama-8b --set inputs.tokens=runs/tokens:tokens.train \
+#     tokenmill run llama-8b --set inputs.tokens=runs/tokens:merge.tokens \
 #         --set inputs.heldout=runs/tokens:tokens.heldout
 name: llama-8b
 

@@ -4,7 +4,7 @@
 # block, of which a token uses eight. Each node shares the experts, so that tokens travel over NVLink alone. Batch,
 # learning rate and the weight of the balance loss are our choice; 150,000 steps are 630 billion tokens.
 #
-#     tokenmill run moe-30b --set inputs.tokens=runs/tokens:tokens.train \
+#     tokenmill run moe-30b --set inputs.tokens=runs/tokens:merge.tokens \
 #         --set inputs.heldout=runs/tokens:tokens.heldout
 name: moe-30b
 

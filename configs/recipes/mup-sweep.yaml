@@ -3,7 +3,7 @@
 # Finds the learning rate of a wide model on a narrow one (arXiv 2203.03466). Five learning rates at width 128, and the
 # same five at width 256, where the best should be the same.
 #
-#     tokenmill run mup-sweep --set inputs.tokens=runs/tokens:tokens.train \
+#     tokenmill run mup-sweep --set inputs.tokens=runs/tokens:merge.tokens \
 #         --set inputs.heldout=runs/tokens:tokens.heldout
 #
 # - Other learning rates: --sweep jobs.narrow.config.schedule.peak_learning_rate=3e-4,1e-3,3e-3

@@ -73,7 +73,7 @@ _EXAMPLES = {
     "Run recipes": "run own-model --set inputs.documents=my-texts",
     "Use models": "chat HuggingFaceTB/SmolLM2-135M-Instruct",
     "Inspect runs and data": "explain runs/own-model train",
-    "Set up and maintain": "site --probe > cluster.yaml",
+    "Set up and maintain": "site mine --probe",
 }
 _GUESSES = {
     "train": "recipes own-model",

@@ -103,6 +103,9 @@ def _choose(keys: Sequence[OptionKey], path: config.Path, text: str) -> config.P
             expected=", ".join(".".join(full) for full in found[:_MAX_SHOWN]) + more,
             fix=f"name the one that you mean, such as {_as_typed(text, found[0])}",
         )
+    is_known = any(path[0] in key.path for key in keys)
+    if not is_known and difflib.get_close_matches(path[0], RECIPE_KEYS, 1, 0.8):
+        raise config.unknown("key", path[0], RECIPE_KEYS, _as_typed(text))
     near = _find_near(keys, path)
     raise ConfigError(
         f"unknown key {'.'.join(path)!r}",
@@ -120,8 +123,6 @@ def _fits(short: config.Path, full: config.Path) -> bool:
 
 def _find_near(keys: Sequence[OptionKey], path: config.Path) -> list[config.Path]:
     """Return up to three full keys that a misspelt or shortened one may stand for."""
-    if len(path) > 1 and (sections := difflib.get_close_matches(path[0], RECIPE_KEYS, 1, 0.75)):
-        return [(sections[0], *path[1:])]
     word = path[-1].replace("-", "_").removesuffix("_limit")
     close = difflib.get_close_matches(word, {key.path[-1] for key in keys}, 2, 0.7)
     near = [key.path for key in keys if f"_{word}_" in f"_{key.path[-1]}_"]

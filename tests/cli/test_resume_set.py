@@ -1,0 +1,92 @@
+"""The default run folder, and resume --set."""
+
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from tokenmill.cli import app
+
+RECIPE = (Path(__file__).parents[1] / "support/words.yaml").read_text()
+FIRST = "run words.yaml --executor local --set lines=lines.jsonl --set split.target_bytes=50"
+
+
+def invoke(line, code=0):
+    result = CliRunner().invoke(app, shlex.split(line))
+    assert result.exit_code == code, result.output
+    return result.stderr
+
+
+def recorded(run):
+    found = json.loads((run / "run.json").read_text())
+    return found["recipe"], found["jobs"]
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("words.yaml").write_text(RECIPE)
+    for name in ("lines.jsonl", "other.jsonl"):
+        Path(name).write_text(f"a line of {name}\n" * 4)
+    printed = invoke(FIRST)
+    assert "run folder: runs/words\n" in printed
+    assert "split.target_bytes is short for jobs.split.sharding.target_bytes" in printed
+    return tmp_path / "runs/words"
+
+
+def test_changes_add_up_to_the_run_of_the_whole_command(run, monkeypatch):
+    invoke(f"{FIRST} --set count.time_seconds=7200 --set split.max_lost=3 --run-dir whole")
+    before = recorded(run)[1]
+    invoke("resume runs/words --set count.time_seconds=99 --set split.max_lost=3")
+    monkeypatch.chdir("runs")
+    invoke("resume words --set count.time_seconds=7200")
+    assert recorded(run) == recorded(run.parents[1] / "whole")
+    assert recorded(run)[1] == before
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_later_edit_of_the_file_does_not_enter_the_run(run, is_deleted):
+    Path("words.yaml").write_text(RECIPE.replace("max_attempts: 1", "max_attempts: 5"))
+    if is_deleted:
+        Path("words.yaml").unlink()
+    assert "the run keeps the recipe" in invoke("resume runs/words --set count.time_seconds=99")
+    resources = recorded(run)[0]["jobs"][1]["resources"]
+    assert (resources["max_attempts"], resources["time_seconds"]) == (1, 99)
+
+
+def test_a_refused_change_is_not_remembered(run):
+    invoke("resume runs/words --set count.time_seconds=soon", 1)
+    invoke("resume runs/words --set count.max_lost=3")
+
+
+def test_an_input_that_has_moved(run, monkeypatch):
+    Path("lines.jsonl").unlink()
+    monkeypatch.chdir("runs")
+    assert "give an absolute path" in invoke("resume words --set lines=../other.jsonl", 1)
+    other = str(run.parents[1] / "other.jsonl")
+    invoke(f"resume words --set lines={other}")
+    assert recorded(run)[0]["inputs"] == {"lines": [other]}
+
+
+def test_a_run_that_an_earlier_release_has_changed_or_begun(run):
+    stale = (run / "command.json").read_text()
+    invoke(f"{FIRST} --run-dir runs/words --set lines=other.jsonl")
+    (run / "command.json").write_text(stale)
+    assert "would begin anew" in invoke("resume runs/words --set count.max_lost=3", 1)
+    (run / "command.json").unlink()
+    assert "repeat that command" in invoke("resume runs/words --set count.max_lost=3", 1)
+    invoke("resume runs/words")
+
+
+def test_the_default_folder_is_continued_only_with_the_same_inputs(run):
+    assert "runs/words, which is continued" in invoke(FIRST)
+    assert "--run-dir runs/words-2 for a new run" in invoke(f"{FIRST} --set lines=other.jsonl", 1)
+
+
+def test_words_that_are_no_commands():
+    assert "`tokenmill run own-model`" in invoke("own-model", 2)
+    assert "`tokenmill recipes sft`" in invoke("finetune", 2)
+    for words in (["-h"], ["help"], ["help", "run"], ["run", "-h"]):
+        assert CliRunner().invoke(app, words).stdout.startswith("Usage:")

@@ -1,0 +1,75 @@
+"""Short keys of --set, and the spellings that all recipes share."""
+
+import shlex
+
+import pytest
+
+from tokenmill import config, recipes
+from tokenmill.errors import ConfigError
+
+RATE = "jobs.train.config.schedule.peak_learning_rate"
+
+
+@pytest.mark.parametrize(
+    ("recipe", "short", "full"),
+    [
+        ("own-model", "learning_rate=1e-3", f"{RATE}=1e-3"),
+        ("own-model", "sweep.lr=[1e-3, 2e-3]", f"sweep.{RATE}=[1e-3, 2e-3]"),
+        ("own-model", "documents=2024", "inputs.documents=2024"),
+        ("own-model", "tokenizer=a=b.json", "inputs.tokenizer=a=b.json"),
+        ("own-model", "budget.minutes=1", "jobs.size.config.minutes=1"),
+        ("own-model", "train.seed=3", "jobs.train.config.seed=3"),
+        ("own-model", "train.resources+={cpus: 2}", "jobs.train.resources+={cpus: 2}"),
+        ("own-model", "languages=[de]", "jobs.clean.config.blocks.language.languages=[de]"),
+        ("sft", "lora.rank=8", "jobs.sft.config.lora.rank=8"),
+        ("quantize", "inputs.model=m", "inputs.checkpoint=m"),
+        ("evaluate", "model=m", "inputs.checkpoints=m"),
+    ],
+)
+def test_a_short_key_gives_the_recipe_of_the_full_one(recipe, short, full):
+    assert recipes.full_overrides(recipe, [short, full]) == [full, full]
+    loaded = [recipes.load_recipe(recipe, texts, need_inputs=False) for texts in ([short], [full], [])]
+    assert loaded[0].jobs == loaded[1].jobs
+    assert loaded[0].inputs == loaded[1].inputs
+    assert loaded[0] != loaded[2]
+
+
+def test_the_budget_comes_before_the_jobs():
+    assert recipes.full_overrides("chat-model", ["minutes=5", "gpus=4"]) == [
+        "budget.minutes=5",
+        "budget.gpus=4",
+    ]
+
+
+def test_an_option_of_a_block_that_an_earlier_override_adds():
+    texts = ["jobs.parts.config.blocks=[{kind: sample}]", "parts.blocks.share=0.5"]
+    assert recipes.full_overrides("own-model", texts)[1] == "jobs.parts.config.blocks.sample.share=0.5"
+
+
+@pytest.mark.parametrize(
+    ("text", "answer"),
+    [
+        ("seed=1", "jobs.train.config.seed"),
+        ("steps=1", "did you mean 'jobs.train.config.num_steps'"),
+        ("document=a", "did you mean 'inputs.documents'"),
+        ("train.time_limit=9", "jobs.train.resources.time_seconds"),
+        ("jobs.train.config.learning_rate=1", "did you mean 'schedule.peak_learning_rate'"),
+        ("sweep.seed=[1, 2]", "--sweep jobs."),
+    ],
+)
+def test_other_keys_are_answered_with_the_full_one(text, answer):
+    with pytest.raises(ConfigError) as caught:
+        recipes.load_recipe("own-model", [text], need_inputs=False)
+    assert answer in str(caught.value)
+
+
+def test_four_gpus_are_four_ranks():
+    with pytest.raises(ConfigError) as caught:
+        recipes.full_overrides("llama-135m", ["gpus=4"])
+    [job] = recipes.load_recipe("llama-135m", shlex.split(caught.value.fix)[1:], need_inputs=False).jobs
+    assert (job.resources.tasks, job.resources.gpus) == (4, 1)
+
+
+def test_no_recipe_demands_the_language_model():
+    for file in recipes.list_recipes().values():
+        assert config.load_yaml(file).mapping.get("inputs", {}).get("language_model", []) == [], file
