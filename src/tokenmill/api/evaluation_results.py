@@ -130,7 +130,11 @@ def piece_of(path: str) -> Piece:
 def no_model(path: str, model: str, known: Iterable[str]) -> TokenmillError:
     """Error for a path that lacks the named model, or has no model at all."""
     if not model:
-        return InputError("there is nothing yet", where=path, fix="see how far the run is: tokenmill status")
+        fix = (
+            "`tokenmill status` shows how far an evaluation is. `tokenmill evaluate RUN RUN --limit 100` "
+            "scores the models of two runs, and `tokenmill ui RUN RUN` compares their losses"
+        )
+        return InputError("there is nothing yet", where=path, expected="scores of benchmarks", fix=fix)
     return unknown("model", model, known, path)
 
 

@@ -116,7 +116,8 @@ def _load_site(placement: PlacementOptions, *, needs_site: bool) -> Site:
     try:
         if not placement.site:
             what = f"the {placement.executor} executor needs a site"
-            raise ConfigError(what, where="--site", fix="--site SITE; see slurm/")
+            fix = "`tokenmill site mine --probe`, then --site mine; to plan elsewhere, --site example"
+            raise ConfigError(what, where="--site", fix=fix)
         return with_user_settings(recipes.load_site(placement.site))
     except TokenmillError:
         if needs_site:

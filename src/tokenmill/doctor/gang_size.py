@@ -111,7 +111,11 @@ def gang_size(
 
 def _local_size(num_nodes: int, gpus: int | None, ranks: int | None) -> GangSize:
     if num_nodes > 1:
-        raise ConfigError("several nodes need a cluster", where="--nodes", fix="--site NAME; see slurm/")
+        raise ConfigError(
+            "several nodes need a cluster",
+            where="--nodes",
+            fix="--site NAME; `tokenmill site NAME --probe` writes one",
+        )
     visible = 0 if ranks or gpus == 0 else len(visible_gpus())
     if gpus and gpus > visible:
         raise ConfigError(
