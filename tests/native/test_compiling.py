@@ -92,6 +92,14 @@ def test_a_child_compiles_what_is_missing_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_compiling_is_announced_once_and_not_with_a_warm_cache(tmp_path: Path) -> None:
+    story = (
+        "from kernels import *\nwith compiling.on_first_compile(lambda: print('now')): inner(1), inner(.5)"
+    )
+    assert [reported(tmp_path, story) for _ in range(2)] == ["now", ""]
+
+
+@pytest.mark.slow
 def test_processes_at_once_compile_once(tmp_path: Path) -> None:
     command = program(tmp_path, STORY.format(argument=1))
     running = [

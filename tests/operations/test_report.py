@@ -385,6 +385,12 @@ def test_job_graph_places_parents_left_of_children():
     assert ">a-very-long-…<" in drawn
 
 
+def test_job_graph_of_any_depth_fits_the_page():
+    jobs = [{"name": f"j{n + 1}", "state": "complete", "note": "", "parents": [f"j{n}"]} for n in range(30)]
+    for count in range(1, 31):
+        assert int(re.findall(r"min-width:(\d+)px", svg.job_graph(jobs[:count], ["j0"]))[0]) < 1100
+
+
 def test_job_graph_shows_whole_names_that_begin_alike():
     names = ["train-rate0_001-seed1", "train-rate0_001-seed2"]
     jobs = [{"name": name, "state": "complete", "note": "", "parents": ["in"]} for name in names]

@@ -44,6 +44,18 @@ def test_the_end_of_the_quickstart(printed):
     assert places == sorted(places)
 
 
+@pytest.mark.parametrize(
+    ("wanted", "dropped", "warns"), [("en", 10, True), ("en", 6, False), ("sw", 9, False)]
+)
+def test_texts_in_another_language_get_the_options_that_keep_them(printed, wanted, dropped, warns):
+    counters = {"language/documents_in": 10, "language/dropped/other_language": dropped}
+    blocks = [{"kind": "language", "languages": [wanted]}, {"kind": "gopher_quality"}]
+    job = {**REPORT["jobs"][0], "name": "clean", "counters": counters, "config": {"blocks": blocks}}
+    text = printed({**REPORT, "jobs": [job]})
+    for option in ("language.languages=[de]", "gopher_quality.min_stop_words=0"):
+        assert (f"jobs.clean.config.blocks.{option}" in text) == warns
+
+
 def test_results_for_programs_are_those_of_the_report():
     found = [(figure["job"], figure["title"]) for figure in results_of(REPORT)]
     assert found == [

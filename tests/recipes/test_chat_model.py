@@ -205,6 +205,11 @@ def test_a_whole_run_can_be_talked_to(settings: list[str], tmp_path: Path):
     assert len(json.loads(generation.read_text())["eos_token_id"]) == 2
     talk = runner.invoke(app, ["chat", run, "--max-new-tokens", "4"], input="Hello\n")
     assert talk.exit_code == 0, talk.output
+    assert (
+        "Mean score after each stage</" not in Path(run, "report.html").read_text()
+    )  # no benchmark was given
+    assert "evaluate-base, evaluate-sft" in runner.invoke(app, ["evaluate", "compare", run, run]).output
+    assert "unexpected" not in runner.invoke(app, ["evaluate", "leaderboard", run]).output
 
     longer = runner.invoke(app, ["plan", *words, "--set=jobs.train.config.seed=1", "--json"])
     size = storage.read_json(str(next(Path(run).glob("latest/size/size/*"))))

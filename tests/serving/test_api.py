@@ -81,7 +81,7 @@ def test_the_models_sampling_is_the_default_and_a_request_wins(client, path):
     service = make_service()
     service.model = replace(service.model, generation_config={"do_sample": True, "top_k": 1})
     with TestClient(make_app(service)) as own:
-        assert text(own) == text(own, top_k=None) == text(client, temperature=0)
+        assert text(own) == text(own, top_k=None) == text(client, temperature=0) == text(client, min_p=1)
         assert text(own, top_k=0) == text(client) != text(own)
         assert own.get("/v1/models/small").json()["sampling_defaults"] == {"top_k": 1, "temperature": 1}
 

@@ -78,6 +78,40 @@ def test_reasoning_and_parallel_calls_come_apart_whole_and_streamed() -> None:
         assert "half" in prompts[-1]
 
 
+def test_ignore_eos_generates_up_to_the_limit() -> None:
+    with served("qwen", "Hi") as (client, _):
+        found = ask(client, ignore_eos=True, max_tokens=20).json()
+        assert (found["usage"]["completion_tokens"], found["choices"][0]["message"]["content"]) == (20, "Hi")
+        assert ask(client, ignore_eos=True, guided_regex="a").json()["error"]["param"] == "ignore_eos"
+
+
+def test_custom_tools_namespaces_and_verbosity_of_the_responses_api() -> None:
+    grammar = {"type": "grammar", "syntax": "regex", "definition": "x+"}
+    space = {"type": "namespace", "name": "math", "tools": [{"type": "function", **TOOLS[0]["function"]}]}
+    tools = [{"type": "custom", "name": "patch", "format": grammar}, space]
+    body = {"input": ASKED, "tools": tools, "text": {"verbosity": "low"}}
+    patch = CALL.replace("twice", "patch").replace('"a": 2', '"input": "xx"')
+    reply = f"{patch}\n{CALL.replace('twice', 'math__twice')}"
+    with served("qwen", reply) as (client, prompts):
+        custom, function = client.post("/v1/responses", json=body).json()["output"]
+        assert (custom["type"], custom["name"], custom["input"]) == ("custom_tool_call", "patch", "xx")
+        assert (function["namespace"], function["name"], function["arguments"]) == (
+            "math",
+            "twice",
+            '{"a": 2}',
+        )
+        assert all(part in prompts[-1] for part in ("x+", "math__twice", "concisely"))
+        calls = [custom, function]
+        results = [
+            {"type": f"{one['type']}_output", "call_id": one["call_id"], "output": "4"} for one in calls
+        ]
+        again = client.post("/v1/responses", json={**body, "input": ASKED + calls + results, "stream": True})
+        assert f"{reply}<|end|><|start|>tool\n4<|end|><|start|>tool\n4" in prompts[-1]
+        assert "event: response.custom_tool_call_input.done" in again.text
+        for wrong in ({"tools": 1}, {"tools": [space]}, {"tools": [{"type": "custom"}]}, {"name": None}):
+            assert client.post("/v1/responses", json={**body, "tools": [space | wrong]}).status_code == 400
+
+
 def test_the_responses_api_has_reasoning_text_and_calls_as_items() -> None:
     body = {
         "input": ASKED,

@@ -5,6 +5,7 @@ name of a model may follow those: ``RUN/MODEL``, ``RUN/JOB/MODEL``. ``NAME=PATH`
 """
 
 import re
+import shlex
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -66,7 +67,9 @@ def ranked_models(run: str) -> dict[str, Mapping[str, Any]]:
         return {}
     config, models = ranking.job.config, {}
     for name in config.get("columns", ()):
-        jobs = [ranking.job.inputs[key].partition(".")[0] for key in config["models"][name]]
+        given = config["models"][name]
+        keys = [given] if isinstance(given, str) else given
+        jobs = [ranking.job.inputs[key].partition(".")[0] for key in keys]
         urls = [url for job in jobs for url in port_files(folders[job], "results").values()]
         models[name] = scorecard.joined([read_result(url) for url in urls])
     return models
@@ -112,12 +115,15 @@ def details_of(path: str) -> list[Record]:
     if not names:
         raise no_model(path, wanted, by_name)
     if len(names) > 1:
+        jobs = [job for job, _ in models.values()]
+        if len(set(jobs)) == len(jobs):  # a job's name says more than "step 25"
+            names = jobs
         raise ConfigError(
             "details of several models",
             where=path,
             expected="one model",
             got=", ".join(names),
-            fix=f"name one, as in {storage.join(path, names[-1])}",
+            fix=f"name one, as in {shlex.quote(storage.join(path, names[-1]))}",
         )
     return by_name[names[0]]
 

@@ -26,6 +26,7 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import task_engine
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
+from tokenmill.values import plain
 
 __all__ = ["evaluate_resumably", "make_header", "make_task_manager", "update_counters"]
 
@@ -282,6 +283,7 @@ def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager)
     for key in ("max_new_tokens", "chat_template_kwargs"):  # and these
         if not values["writing"][key]:
             del values["writing"][key]
+    values["writing"]["sampling"] = plain(config.writing.sampling)  # without added fields at their default
     if panel.engine is not None:
         values["engine"]["dtype"] = panel.engine.config.dtype
     elif config.engine.dtype == "auto":  # unused with an endpoint, and as in older headers

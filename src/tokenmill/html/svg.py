@@ -23,6 +23,8 @@ _PLOT_WIDTH = 480.0
 """Drawings up to this width shrink to fit a phone; wider ones scroll."""
 _PLOT_HEIGHT = 260
 _LEGEND_PITCH = 16
+_MAX_GRAPH_WIDTH = 1800
+"""Wider drawings cannot shrink to the width of a report's column."""
 _NODE = 100.0
 _GAP = 22.0
 _NUM_LETTERS = 13
@@ -151,7 +153,7 @@ def _share(value: float, low: float, high: float) -> float:
 
 
 def job_graph(jobs: Sequence[Mapping[str, Any]], inputs: Sequence[str]) -> str:
-    """The graph of a recipe, parents left of children.
+    """The graph of a recipe, parents left of children; above them, if the page is too narrow for that.
 
     Args:
         jobs: mappings with ``name``, ``state``, ``note`` and ``parents`` (jobs or recipe inputs), in
@@ -168,20 +170,24 @@ def job_graph(jobs: Sequence[Mapping[str, Any]], inputs: Sequence[str]) -> str:
         column[name] = min(column[job["name"]] for job in jobs if name in job["parents"]) - 1
     num_letters = _count_letters(list(column))
     box = max(_NODE, _LETTER_WIDTH * num_letters + 8)
-    rows: dict[int, int] = {}
-    at: dict[str, tuple[float, float]] = {}
-    for name in [*used, *(job["name"] for job in jobs)]:
-        row = rows.get(column[name], 0)
-        rows[column[name]] = row + 1
-        at[name] = (8 + column[name] * (box + _GAP), 40 + row * 64.0)
-    tallest = max(rows.values())
-    at = {name: (x, y + (tallest - rows[column[name]]) * 32.0) for name, (x, y) in at.items()}
-    parts = [_edge(at[parent], at[job["name"]], box) for job in jobs for parent in job["parents"]]
+    levels: list[list[str]] = [[] for _ in range(max(column.values()) + 1)]
+    for name, number in column.items():
+        levels[number].append(name)
+    widest = max(map(len, levels))
+    is_upright = len(levels) * (box + _GAP) > _MAX_GRAPH_WIDTH and widest < len(levels)
+    at: dict[str, Point] = {}
+    for depth, names in enumerate(levels):
+        for index, name in enumerate(names):
+            across = index + (widest - len(names)) / 2
+            x, y = (across, depth) if is_upright else (depth, across)
+            at[name] = (8 + x * (box + _GAP), 40 + y * 64.0)
+    edge = _downward_edge if is_upright else _edge
+    parts = [edge(at[parent], at[job["name"]], box) for job in jobs for parent in job["parents"]]
     nodes = [(name, "recipe input", "input", "") for name in used]
     nodes += [(job["name"], job["note"], job["state"], f"#job-{job['name']}") for job in jobs]
     parts += [_node(*node, at[node[0]], box, num_letters) for node in nodes]
-    width = max(x for x, _ in at.values()) + box + 8
-    return drawing(width, 40 + tallest * 64.0, parts, "job graph")
+    width = max(x for x, _ in at.values()) + box + 8 + (box if is_upright else 0)
+    return drawing(width, max(y for _, y in at.values()) + 64, parts, "job graph")
 
 
 def _count_letters(names: Sequence[str]) -> int:
@@ -208,6 +214,17 @@ def _edge(start: Point, end: Point, box: float) -> str:
         f'<path class="edge" d="M{x1:.0f} {y1:.0f} C{x1 + bend:.0f} {y1:.0f} {x2 - bend:.0f} {y2:.0f}'
         f' {x2:.0f} {y2:.0f}"/>'
     )
+
+
+def _downward_edge(start: Point, end: Point, box: float) -> str:
+    (x1, y1), (x2, y2) = start, end
+    if y2 - y1 > 64:  # passes a row: go around its nodes
+        side = max(x1, x2) + 2 * box
+        points = [(x1 + box, y1 + 24), (side, y1 + 48), (side, y2), (x2 + box, y2 + 24)]
+    else:
+        points = [(x + box / 2, y) for x, y in ((x1, y1 + 48), (x1, y2), (x2, y1 + 48), (x2, y2))]
+    first, *rest = (f"{x:.0f} {y:.0f}" for x, y in points)
+    return f'<path class="edge" d="M{first} C{" ".join(rest)}"/>'
 
 
 def _node(name: str, note: str, state: str, link: str, place: Point, box: float, num_letters: int) -> str:

@@ -541,12 +541,13 @@ def _boundary_after(tokens: Sequence[str], before: Sequence[str]) -> tuple[int, 
 
 
 def sampling_fields(sampling: SamplingConfig, name: str) -> dict[str, Any]:
-    """Return the sampling fields of a request; top_k only if set, since some servers reject it."""
+    """Return the sampling fields of a request; top_k and min_p only if set, as some servers reject them."""
     if not sampling.temperature:
         return {}
     seed = int(uniform(sampling.seed, name, 0) * (1 << 31))
     top_k = {"top_k": sampling.top_k} if sampling.top_k else {}
-    return {"top_p": sampling.top_p, "seed": seed, **top_k}
+    min_p = {"min_p": sampling.min_p} if sampling.min_p else {}
+    return {"top_p": sampling.top_p, "seed": seed, **top_k, **min_p}
 
 
 def _apply_stops(generated: GeneratedText, stops: Sequence[str]) -> GeneratedText:

@@ -11,9 +11,11 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-__all__ = ["blocks_of", "list_content", "remaining_shares"]
+__all__ = ["blocks_of", "language_warnings", "list_content", "remaining_shares"]
 
 _MAX_REASONS = 8
+_MAX_OTHER_LANGUAGE_SHARE = 0.8
+"""About half of a crawl is not English, which needs no warning."""
 _CONTENT = re.compile(r"content/(\w+)/(?:kept|rejected/.*)")
 
 
@@ -101,6 +103,30 @@ def remaining_shares(
             remaining *= kept
             ends[job["name"]] = (block["documents"], remaining)
     return shares
+
+
+def language_warnings(report: Mapping[str, Any]) -> list[str]:
+    """Return a warning with the options that help, for each job that drops nearly all for its language."""
+    warnings = []
+    for job in report["jobs"]:
+        counters = job.get("counters", {})
+        num_dropped = counters.get("language/dropped/other_language", 0)
+        num_judged = counters.get("language/documents_in", 0)
+        if num_dropped <= _MAX_OTHER_LANGUAGE_SHARE * num_judged:
+            continue
+        blocks = {block.get("kind"): block for block in job["config"].get("blocks", ())}
+        # Whoever asks for another language has chosen it, and a crawl holds little of it.
+        if "language" not in blocks or list(blocks["language"].get("languages", ["en"])) != ["en"]:
+            continue
+        prefix = f"jobs.{job['name']}.config.blocks"
+        options = f"--set '{prefix}.language.languages=[de]'"
+        if "gopher_quality" in blocks:  # its stop words are English
+            options += f" --set {prefix}.gopher_quality.min_stop_words=0"
+        warnings.append(
+            f"{job['name']} keeps English, and dropped {num_dropped:,.0f} of {num_judged:,.0f} documents "
+            f"for their language.\n  fix: name yours; for German, run again with {options}"
+        )
+    return warnings
 
 
 def reading_of(jobs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:

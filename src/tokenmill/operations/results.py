@@ -15,6 +15,7 @@ from tokenmill import storage
 from tokenmill.executors.inputs.other_runs import merge_command_of_run
 from tokenmill.executors.run_state import read_run
 from tokenmill.html.units import printable
+from tokenmill.operations.funnel import language_warnings
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.report_sections.consent import consent_figures
 from tokenmill.operations.sweep import print_sweep
@@ -113,6 +114,8 @@ def print_results(report: Mapping[str, Any]) -> None:
     print_reading(report["reading"])
     if "budget" in report:
         print_budget(report["budget"])
+    for warning in language_warnings(report):  # last, beside the error of a job that got no documents
+        print(f"\nwarning: {warning}")
 
 
 def print_next(report: Mapping[str, Any], run_dir: str) -> None:

@@ -284,7 +284,7 @@ def train(
     if count.seen == 0:
         raise InputError(
             "no texts to train a tokenizer on",
-            fix="see in the report which job dropped all documents, and why",
+            fix="see in the report which filter dropped all documents, and change its options",
         )
     return Tokenizer(data, end_token=options.special_tokens[0])
 

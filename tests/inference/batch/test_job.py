@@ -129,7 +129,7 @@ def line(name: str, url: str = "/v1/completions", **body: Any) -> dict[str, Any]
 def test_a_batch_file_gives_a_batch_file(task_of: MakeTask) -> None:
     lines = [
         line("a", prompt="the cat", max_tokens=3, temperature=None, stop=["zzz"]),
-        line("b", prompt="the cat", max_tokens=3, min_p=0.1),
+        line("b", prompt="the cat", max_tokens=3, top_a=0.1),
         line("c", "/v1/chat/completions", messages=[{"role": "user", "content": "hi"}]),
         line("d", "/v1/embeddings", input="hi"),
         line("e", prompt="the cat", temperature="hot"),
@@ -144,7 +144,7 @@ def test_a_batch_file_gives_a_batch_file(task_of: MakeTask) -> None:
     body = results[0]["response"]["body"]
     assert body["usage"]["completion_tokens"] == 3
     assert body["choices"][0]["text"]
-    for result, word in zip(results[1:], ["min_p", "chat template", "/v1/embeddings", "hot"], strict=True):
+    for result, word in zip(results[1:], ["top_a", "chat template", "/v1/embeddings", "hot"], strict=True):
         assert result["response"] is None
         assert word in result["error"]["message"]
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from tokenmill.inference.generation.sampling import Penalties, SamplingConfig, choose
+from tokenmill.inference.generation.sampling import Penalties, SamplingConfig, choose, distribution
 from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.gpu.sampling import LogitsRow, sample_rows
 from tokenmill.parallel.collectives import alone
@@ -28,13 +28,23 @@ def test_each_row_has_the_token_of_numpy_in_any_batch(uniform, monkeypatch):
             step=index,
         )
         for index, (temperature, top_k, top_p) in enumerate(OPTIONS)
-        for config in [SamplingConfig(temperature=temperature, top_k=top_k, top_p=top_p)]
+        for min_p in (0.0, 0.3, 1.0)
+        for config in [SamplingConfig(temperature=temperature, top_k=top_k, top_p=top_p, min_p=min_p)]
     ]
     expected = [
         (choose(logits[row.index].numpy(), row.request.sampling, row.uniform("")), None) for row in rows
     ]
     assert sample_rows(logits, rows, ONE_RANK) == expected
     assert sample_rows(logits, rows[::-5], ONE_RANK) == expected[::-5]
+
+
+@pytest.mark.parametrize("top_p", [1.0, 0.9, 0.3])
+def test_min_p_is_that_of_transformers(top_p):
+    warpers = pytest.importorskip("transformers.generation.logits_process")
+    logits = torch.randn(1, 101, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+    kept = warpers.MinPLogitsWarper(0.2)(None, warpers.TopPLogitsWarper(top_p)(None, logits / 0.7))
+    ours = distribution(logits[0].numpy(), SamplingConfig(temperature=0.7, top_p=top_p, min_p=0.2))
+    assert ours == pytest.approx(kept.softmax(1)[0].numpy())
 
 
 @pytest.mark.parametrize("temperature", [0.0, 1.0])

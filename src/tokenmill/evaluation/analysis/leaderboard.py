@@ -126,8 +126,9 @@ def run(config: LeaderboardConfig, task: Task) -> None:
         file.write(storage.dump_json(plain(board), indent=1))
     with task.output("leaderboard/index.html") as file:
         file.write(page(board, config, results).encode())
-    columns, cells = table_of(board)
-    task.report.table(config.title, columns=columns, rows=cells)
+    if board:
+        columns, cells = table_of(board)
+        task.report.table(config.title, columns=columns, rows=cells)
     if config.columns:
         columns, cells = scorecard.table_of(results)
         task.report.table(scorecard.TITLE, columns=columns, rows=cells)

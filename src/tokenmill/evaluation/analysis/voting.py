@@ -25,6 +25,7 @@ from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import Endpoint, TextPrompt
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.tokens.chat.parsing import final_answer
+from tokenmill.values import plain
 
 __all__ = ["VotingConfig", "run"]
 
@@ -92,7 +93,7 @@ def run(config: VotingConfig, task: Task) -> None:
         InputError: there are no two models with answers to one problem, or the judge gives no verdicts.
     """
     matches = list(_answer_pairs(_answers(config, task), config.num_problems))
-    settings = asdict(config)
+    settings = asdict(config) | {"sampling": plain(config.sampling)}  # added fields leave the key as it was
     settings["endpoint"] = {key: settings["endpoint"][key] for key in ("base_url", "model", "api")}
     key = hashlib.sha256(storage.dump_json(settings)).hexdigest()
     with Journal(task, key) as journal, Endpoint(config.endpoint) as judge:

@@ -39,6 +39,9 @@ class Options:
     top_p: float = bounded(1.0, 0, 1)
     top_k: int = bounded(0, -1)
     """0 and -1 keep all tokens."""
+    min_p: float = bounded(0.0, 0, 1)
+    ignore_eos: bool = False
+    """Generate past the end of the text, as benchmarks of throughput do."""
     n: int = bounded(1, 1, 128)
     best_of: int = bounded(1, 1)
     """Supported up to ``n``, where it has no effect."""
@@ -73,6 +76,7 @@ class Options:
             temperature=self.temperature if self.top_p else 0.0,
             top_p=self.top_p or 1.0,
             top_k=max(self.top_k, 0),
+            min_p=self.min_p,
             seed=random_seed() if self.seed is None else self.seed,
         )
 

@@ -118,6 +118,12 @@ class Completions:
         sampling, penalties = body.sampling(), body.penalties()
         check_token_ids(penalties.bias, self.model.vocab_size, "logit_bias")
         stop_ids, is_over = tokenizer.special.stop_ids, StopStrings(tokenizer, body.stops)
+        if body.ignore_eos:
+            if self.rule is not None:
+                raise InputError(
+                    "a structured output cannot continue past its end", where="ignore_eos", fix="leave it out"
+                )
+            stop_ids = ()
         if self.scored_prompts:  # the EOS token needs a log-probability too
             stop_ids, is_over = (), StopStrings(tokenizer, body.stops, stop_ids)
         for index in range(body.num_sequences):

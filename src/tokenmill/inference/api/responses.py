@@ -7,6 +7,7 @@ Source: OpenAI's API reference, "Responses" and its streaming events.
 
 import abc
 import itertools
+import json
 import time
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,6 +24,7 @@ from tokenmill.inference.api.reading import (
     read_body,
     without_nulls,
 )
+from tokenmill.inference.api.response_tools import join_name, read_custom_input, read_tools
 
 __all__ = ["ResponseEvents", "ResponseItem", "ResponsesRequest", "build_response"]
 
@@ -31,27 +33,39 @@ _TEXT_KEYS = dict.fromkeys(("input_text", "output_text", "text", "reasoning_text
 _TEXT_KEYS["refusal"] = "refusal"
 _AS_IN_CHAT = (
     *("temperature", "top_p", "top_k", "seed", "top_logprobs", "parallel_tool_calls", "chat_template_kwargs"),
-    *("presence_penalty", "frequency_penalty", "repetition_penalty"),
+    *("presence_penalty", "frequency_penalty", "repetition_penalty", "min_p"),
 )
+_CALLS = ("function_call", "custom_tool_call")
+_VERBOSITY = {"low": "Answer concisely.", "medium": "", "high": "Answer in detail."}
+"""Open models have no such control, so it becomes an instruction."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ResponseItem:
     """An item of a conversation."""
 
-    type: Literal["message", "reasoning", "function_call", "function_call_output"] = "message"
+    type: Literal[
+        "message",
+        "reasoning",
+        "function_call",
+        "function_call_output",
+        "custom_tool_call",
+        "custom_tool_call_output",
+    ] = "message"
     role: str = ""
     content: str | list[dict[str, Any]] = ""
     summary: list[dict[str, Any]] = field(default_factory=list)
     call_id: str = ""
     name: str = ""
+    namespace: str = ""
     arguments: str = ""
+    input: str = ""
     output: str | list[dict[str, Any]] = ""
 
     @property
     def is_own(self) -> bool:
         """Whether the model has written it."""
-        return self.type in ("reasoning", "function_call") or self.role == "assistant"
+        return self.type in ("reasoning", *_CALLS) or self.role == "assistant"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,6 +79,7 @@ class ResponsesRequest:
     temperature: float = bounded(1.0, 0)
     top_p: float = bounded(1.0, 0, 1)
     top_k: int = bounded(0, -1)
+    min_p: float | None = bounded(None, 0, 1)
     seed: int | None = None
     presence_penalty: float = bounded(0.0, -2, 2)
     frequency_penalty: float = bounded(0.0, -2, 2)
@@ -98,16 +113,17 @@ class ResponsesRequest:
                 where="previous_response_id" if self.previous_response_id else "conversation",
                 fix="send the whole conversation as input",
             )
-        check_neutral("verbosity", self.text.get("verbosity") or "medium")
         form, choice = self.text.get("format"), self.tool_choice
         if isinstance(form, dict) and form.get("type") == "json_schema":
             form = {"type": "json_schema", "json_schema": form}
+        if isinstance(choice, dict) and choice.get("namespace"):
+            choice = {"name": join_name(choice["namespace"], choice.get("name"))}
         return {
             **{name: getattr(self, name) for name in _AS_IN_CHAT},
             "messages": [*self._messages()],
             "max_tokens": self.max_output_tokens,
             "logprobs": "message.output_text.logprobs" in self.include,
-            "tools": [*map(_tool, self.tools)],
+            "tools": [{"type": "function", "function": tool.function} for tool in read_tools(self.tools)],
             "tool_choice": {"type": "function", "function": choice} if isinstance(choice, dict) else choice,
             "response_format": form,
             "reasoning_effort": self.reasoning.get("effort"),
@@ -126,28 +142,25 @@ class ResponsesRequest:
         return {name: value for name, value in without_nulls(body).items() if name not in unset}
 
     def _messages(self) -> Iterator[dict[str, Any]]:
-        if self.instructions:
-            yield {"role": "system", "content": self.instructions}
+        verbosity = str(self.text.get("verbosity") or "medium")
+        if verbosity not in _VERBOSITY:
+            check_neutral("verbosity", verbosity)
+        if system := "\n\n".join(filter(None, (self.instructions, _VERBOSITY[verbosity]))):
+            yield {"role": "system", "content": system}
         items = [ResponseItem(role="user", content=self.input)] if isinstance(self.input, str) else self.input
         for is_own, group in itertools.groupby(items, lambda item: item.is_own):
             turn = [*group]
             yield from [_own_message(turn)] if is_own else map(_message, turn)
 
 
-def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
-    if tool.get("type") != "function":
-        raise UnsupportedOptionError(
-            "a type of tool that tokenmill does not support",
-            where="tools",
-            expected="function",
-            got=f"{tool.get('type')!r:.100}",
-        )
-    function = {key: tool.get(key) for key in ("name", "description", "parameters")}
-    return {"type": "function", "function": without_nulls(function)}
+def _function(call: ResponseItem) -> dict[str, str]:
+    is_custom = call.type == "custom_tool_call"
+    arguments = json.dumps({"input": call.input}, ensure_ascii=False) if is_custom else call.arguments
+    return {"name": join_name(call.namespace, call.name), "arguments": arguments}
 
 
 def _message(item: ResponseItem) -> dict[str, Any]:
-    if item.type == "function_call_output":
+    if item.type in ("function_call_output", "custom_tool_call_output"):
         return {"role": "tool", "tool_call_id": item.call_id, "content": _text(item.output)}
     if not item.role:
         raise InputError("a message without a role", where="input", expected='{"role": "user", "content": …}')
@@ -163,9 +176,7 @@ def _own_message(items: Sequence[ResponseItem]) -> dict[str, Any]:
             _text(item.content or item.summary) for item in items if item.type == "reasoning"
         ),
         "tool_calls": [
-            {"id": item.call_id, "function": {"name": item.name, "arguments": item.arguments}}
-            for item in items
-            if item.type == "function_call"
+            {"id": item.call_id, "function": _function(item)} for item in items if item.type in _CALLS
         ],
     }
 
@@ -269,9 +280,18 @@ class _EventWriter(abc.ABC):
 
     def _call(self, call: Mapping[str, Any]) -> Iterator[Event]:
         name, arguments = call["function"]["name"], call["function"]["arguments"]
-        yield self._begin_item("fc", type="function_call", call_id=call["id"], name=name, arguments="")
+        tool = next((each for each in read_tools(self._body.tools) if each.function["name"] == name), None)
+        names = {"call_id": call["id"], **(tool.names if tool else {"name": name})}
+        if tool and tool.is_custom:
+            text = read_custom_input(arguments)
+            yield self._begin_item("ctc", type="custom_tool_call", **names, input="")
+            yield self._item_event("custom_tool_call_input.delta", delta=text)
+            yield self._item_event("custom_tool_call_input.done", input=text)
+            yield self._end_item(input=text, status="completed")
+            return
+        yield self._begin_item("fc", type="function_call", **names, arguments="")
         yield self._item_event("function_call_arguments.delta", delta=arguments)
-        yield self._item_event("function_call_arguments.done", name=name, arguments=arguments)
+        yield self._item_event("function_call_arguments.done", name=names["name"], arguments=arguments)
         yield self._end_item(arguments=arguments, status="completed")
 
     def _begin_item(self, prefix: str, **fields: Any) -> Event:

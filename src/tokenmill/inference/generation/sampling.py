@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.errors import InputError
-from tokenmill.values import check_range
+from tokenmill.values import added, check_range
 
 __all__ = [
     "Array",
@@ -45,6 +45,8 @@ class SamplingConfig:
     """Number of most probable tokens kept; 0 keeps all."""
     top_p: float = 1.0
     """Probability that the kept tokens must reach, in (0, 1]."""
+    min_p: float = added(0.0)
+    """Least probability of a kept token, as a share of the largest; it applies after top-k and top-p."""
     seed: int = 0
     """Sampling seed."""
 
@@ -53,6 +55,7 @@ class SamplingConfig:
         check_range(self, "temperature", at_least=0, finite=True)
         check_range(self, "top_k", at_least=0)
         check_range(self, "top_p", above=0, at_most=1)
+        check_range(self, "min_p", at_least=0, at_most=1)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -131,7 +134,7 @@ def greedy_token(logits: Array, where: str = "") -> int:
 
 
 def distribution(logits: Array, config: SamplingConfig, where: str = "") -> Array:
-    """Return probabilities [V] in float64, after temperature, top-k and top-p; ties go to the lower id.
+    """Return float64 probabilities [V] after temperature, top-k, top-p and min-p; ties go to the lower id.
 
     Raises what ``greedy_token`` raises.
 
@@ -148,6 +151,8 @@ def distribution(logits: Array, config: SamplingConfig, where: str = "") -> Arra
     with np.errstate(over="ignore"):  # a tiny temperature gives -inf, which is a weight of 0
         weights: Array = np.exp((logits - logits[best]) / config.temperature)
     if not config.top_k and config.top_p == 1:
+        if config.min_p:
+            weights[weights < config.min_p] = 0.0
         weights /= weights.sum()
         return weights
     order = _top_k(logits, config.top_k) if config.top_k else np.argsort(-logits, kind="stable")
@@ -158,6 +163,9 @@ def distribution(logits: Array, config: SamplingConfig, where: str = "") -> Arra
         stays = np.cumsum(kept) - kept < config.top_p
         order = order[stays]
         kept = kept[stays] / kept[stays].sum()
+    if config.min_p:
+        kept[weights[order] < config.min_p] = 0.0
+        kept /= kept.sum()
     probabilities[order] = kept
     return probabilities
 

@@ -176,7 +176,7 @@ def _forbidden(rows: Sequence[LogitsRow], logits_rv: Tensor) -> Tensor:
 
 
 def _distribution(logits_rv: Tensor, rows: Sequence[LogitsRow]) -> Tensor:
-    """Probabilities [R, V] after temperature, top-k and top-p; ties go to the lower id."""
+    """Probabilities [R, V] after temperature, top-k, top-p and min-p; ties go to the lower id."""
     configs, vocab_size = [row.request.sampling for row in rows], logits_rv.shape[1]
     order_rv = None
     if configs[0].top_k or configs[0].top_p < 1:
@@ -192,6 +192,8 @@ def _distribution(logits_rv: Tensor, rows: Sequence[LogitsRow]) -> Tensor:
         limit_r1 = _column([each.top_p for each in configs], logits_rv).mul(_UNITS).ceil_().long()
         weights_rv.masked_fill_(before_rv >= limit_r1, 0.0)
         weights_rv = torch.empty_like(weights_rv).scatter_(1, order_rv, weights_rv)
+    if any(each.min_p for each in configs):
+        weights_rv.masked_fill_(weights_rv < _column([each.min_p for each in configs], logits_rv), 0.0)
     return weights_rv.div_(weights_rv.sum(dim=1, keepdim=True))
 
 

@@ -1,0 +1,83 @@
+"""The tools of the Responses API as plain functions, the only kind that chat templates know.
+
+A custom tool takes free text, and becomes a function with the one argument ``input``. A tool within a
+namespace becomes ``NAMESPACE__NAME``.
+
+Source: openai-python, ``types/responses/namespace_tool.py`` and ``response_custom_tool_call.py``.
+"""
+
+import contextlib
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill.errors import InputError
+from tokenmill.inference.api.reading import UnsupportedOptionError, without_nulls
+
+__all__ = ["ResponseTool", "join_name", "read_custom_input", "read_tools"]
+
+_MAX_NAME_LETTERS = 128
+"""The name of a namespace is repeated for each of its tools."""
+_CUSTOM_PARAMETERS = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResponseTool:
+    """A tool of a request."""
+
+    function: Mapping[str, Any]
+    """Name, description and parameters, as the model sees them."""
+    names: Mapping[str, str]
+    """The ``name`` that its calls have for the client, and the ``namespace`` if there is one."""
+    is_custom: bool
+
+
+def join_name(namespace: Any, name: Any) -> Any:
+    """Return the name that the model sees; an invalid name stays, for the chat API to refuse."""
+    return f"{namespace}__{name}" if namespace and name else name
+
+
+def read_tools(tools: Sequence[Mapping[str, Any]]) -> Iterator[ResponseTool]:
+    """Yield the tools of a request, those of namespaces too; raises InputError for other types."""
+    for tool in tools:
+        if tool.get("type") != "namespace":
+            yield _read_tool(tool, {})
+            continue
+        members = tool.get("tools")
+        is_list = isinstance(members, list) and all(isinstance(each, dict) for each in members)
+        if not (is_list and isinstance(tool.get("name"), str) and len(tool["name"]) <= _MAX_NAME_LETTERS):
+            expected = f"a name of at most {_MAX_NAME_LETTERS} characters, and a list of tools"
+            raise InputError("a malformed namespace", where="tools", expected=expected, got=f"{tool!r:.100}")
+        # The description is given once, so the prompt grows no faster than the request.
+        for index, member in enumerate(tool["tools"]):
+            yield _read_tool(member, {"name": tool["name"]} if index else tool)
+
+
+def read_custom_input(arguments: str) -> str:
+    """Return the text in the arguments of a custom tool; all of them, if the model has made up others."""
+    with contextlib.suppress(ValueError, LookupError, TypeError):
+        if isinstance(text := json.loads(arguments)["input"], str):
+            return text
+    return arguments
+
+
+def _read_tool(tool: Mapping[str, Any], namespace: Mapping[str, Any]) -> ResponseTool:
+    if tool.get("type") not in ("function", "custom"):
+        raise UnsupportedOptionError(
+            "a type of tool that tokenmill does not support",
+            where="tools",
+            expected="function, custom, or a namespace of these",
+            got=f"{tool.get('type')!r:.100}",
+        )
+    is_custom = tool["type"] == "custom"
+    texts = [namespace.get("description"), tool.get("description")]
+    if is_custom and isinstance(form := tool.get("format"), dict) and form.get("type") == "grammar":
+        texts.append(f"The input must match this {form.get('syntax')} grammar:\n{form.get('definition')}")
+    function = {
+        "name": join_name(namespace.get("name"), tool.get("name")),
+        "description": "\n\n".join(str(text) for text in texts if text) or tool.get("description"),
+        "parameters": _CUSTOM_PARAMETERS if is_custom else tool.get("parameters"),
+    }
+    names = without_nulls({"name": tool.get("name"), "namespace": namespace.get("name")})
+    return ResponseTool(function=without_nulls(function), names=names, is_custom=is_custom)
