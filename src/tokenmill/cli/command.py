@@ -15,6 +15,7 @@ import tokenmill
 from tokenmill.api.options import ControllerOption, DetachOption, Output, SetOption
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.inputs.cache import cached_listings
+from tokenmill.values import missing_package
 
 __all__ = ["ControllerOption", "DetachOption", "Output", "RunArgument", "SetOption", "app", "show_errors"]
 
@@ -50,7 +51,10 @@ def command(function: Callable[..., None], group: typer.Typer = app) -> Callable
         for key, cls in groups.items():
             values[key] = cls(**{item.name: values.pop(item.name) for item in fields(cls)})
         with show_errors(values["output"].debug), cached_listings():
-            function(**values)
+            try:
+                function(**values)
+            except ModuleNotFoundError as error:  # commands import late what needs an extra
+                raise missing_package(error.name or "", "this command") from error
 
     wrapper.__name__, wrapper.__doc__ = function.__name__, function.__doc__
     wrapper.__annotations__ = {item.name: item.annotation for item in flat}

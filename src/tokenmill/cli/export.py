@@ -3,14 +3,11 @@
 import shlex
 import tempfile
 from dataclasses import asdict
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tokenmill import checkpoint, config, storage
-from tokenmill.alignment import adapters
-from tokenmill.alignment.adapter_card import build_card
-from tokenmill.alignment.new_tokens import TOKENS_NAME
+from tokenmill import config, storage
 from tokenmill.api.used_weights import print_origin
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument
@@ -19,18 +16,12 @@ from tokenmill.executors.inputs.weights_origin import find_origin, refuse_adapte
 from tokenmill.executors.job import Piece
 from tokenmill.executors.run_state import folders_of
 from tokenmill.html.units import rough_duration
-from tokenmill.inference.loading import folder_of, tokenizer_of
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.telemetry import ProgressMeter
 from tokenmill.tokens.special import TOKENIZER_NAME
-from tokenmill.training.checkpointing.pretrained import (
-    GGUF_NAME,
-    ExportedModel,
-    ModelExportConfig,
-    export_model,
-    files_of,
-    import_model,
-)
+
+if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
+    from tokenmill.training.checkpointing.pretrained import ExportedModel, ModelExportConfig
 
 __all__ = ["export"]
 
@@ -59,6 +50,8 @@ def export(
     output: Output,
 ) -> None:
     """Write a model as a Hugging Face folder, a LoRA adapter or a GGUF file."""
+    from tokenmill.training.checkpointing.pretrained import GGUF_NAME, ModelExportConfig
+
     url, is_file = storage.absolute(folder).rstrip("/"), folder.endswith(".gguf")
     kind = kind or ("gguf" if is_file else "folder")
     _check_target(url, kind, is_file=is_file)
@@ -110,6 +103,8 @@ def _check_target(url: str, kind: str, *, is_file: bool) -> None:
 
 def _source(model: str, port: str) -> str:
     """Folder or file of a model. Of a run its last one, unless a later job's model would be passed over."""
+    from tokenmill.inference.loading import folder_of
+
     url = folder_of(model, port)
     if not storage.list_files(url):
         raise InputError("no model here", where=model, got="nothing", fix="check the path")
@@ -136,15 +131,19 @@ def _source(model: str, port: str) -> str:
 
 
 def _convert(
-    options: ModelExportConfig,
+    options: "ModelExportConfig",
     source: str,
     model: str,
     folder: str,
     gguf_name: str,
     tokenizer: str,
     meter: ProgressMeter | None,
-) -> ExportedModel:
+) -> "ExportedModel":
     """Export a checkpoint; an external model becomes one in a temporary folder."""
+    from tokenmill import checkpoint
+    from tokenmill.inference.loading import tokenizer_of
+    from tokenmill.training.checkpointing.pretrained import export_model, import_model
+
     names = [] if source.endswith(".gguf") else storage.list_names(source)
     if checkpoint.INDEX_NAME in names:
         own = tokenizer_of(source, model, tokenizer)
@@ -169,8 +168,14 @@ def _convert(
         return export_model(options, opened, found, folder, gguf_name=gguf_name, meter=meter)
 
 
-def _copy_adapter(source: str, model: str, folder: str, dtype: str, tokenizer: str) -> ExportedModel:
+def _copy_adapter(source: str, model: str, folder: str, dtype: str, tokenizer: str) -> "ExportedModel":
     """Copy an adapter, with a model card and the tokenizer and chat template that it was trained with."""
+    from tokenmill.alignment import adapters
+    from tokenmill.alignment.adapter_card import build_card
+    from tokenmill.alignment.new_tokens import TOKENS_NAME
+    from tokenmill.inference.loading import tokenizer_of
+    from tokenmill.training.checkpointing.pretrained import ExportedModel, files_of
+
     if dtype != "auto":
         raise ConfigError("an adapter keeps its dtype", where="--dtype", got=dtype, fix="leave --dtype out")
     names = (adapters.WEIGHTS_NAME, adapters.CONFIG_NAME)

@@ -9,7 +9,6 @@ import typer
 
 from tokenmill import storage
 from tokenmill.cli.command import Output, RunArgument, command
-from tokenmill.data.inspect import page, search
 from tokenmill.errors import ConfigError
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import folders_of
@@ -38,6 +37,8 @@ def inspect(
     output: Output,
 ) -> None:
     """Show what jobs kept and dropped, by domain, in inspect.html; with ``--search`` find documents."""
+    from tokenmill.data.inspect import page
+
     if query:
         _search(run_dir, job, query, limit, output)
         return
@@ -57,6 +58,8 @@ def inspect(
 
 def _search(run_dir: str, job: str, query: str, limit: int, output: Output) -> None:
     """Search indexes that jobs have made, or one made of the named job's documents."""
+    from tokenmill.data.inspect import page, search
+
     jobs = folders_of(run_dir, job)
     urls = [url for name, folder in jobs.items() for url in _indexes(run_dir, name, folder, alone=bool(job))]
     if not urls:
@@ -86,6 +89,8 @@ def _indexes(run_dir: str, name: str, folder: JobFolder, *, alone: bool) -> list
     Raises:
         ConfigError: the named job has no documents.
     """
+    from tokenmill.data.inspect import page
+
     outputs = (folder.manifest() or {}).get("outputs", ())
     written = [folder.at(one["path"]) for one in outputs if one["name"].startswith("index/")]
     if written or not alone:

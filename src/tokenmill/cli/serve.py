@@ -9,11 +9,9 @@ import sys
 import threading
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
-import uvicorn
-from fastapi import FastAPI
 
 from tokenmill import storage
 from tokenmill.api.model_options import ModelLoadOptions
@@ -25,11 +23,12 @@ from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
 from tokenmill.executors.inputs.model_names import path_or_hub
 from tokenmill.executors.inputs.weights_origin import find_origin
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
-from tokenmill.inference.loading import folder_of
-from tokenmill.inference.speculative.drafts import NGRAM
-from tokenmill.serving.app import check_address, make_app
-from tokenmill.serving.service import Service
 from tokenmill.tokens.chat.messages import template_options
+
+if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
+    from fastapi import FastAPI
+
+    from tokenmill.serving.service import Service
 
 __all__: list[str] = []
 
@@ -80,6 +79,9 @@ def serve(
     output: Output,
 ) -> None:
     """Serve a model: OpenAI's API, that of Text Generation Inference, and a chat page."""
+    from tokenmill.serving.app import check_address, make_app
+    from tokenmill.serving.service import Service
+
     options = template_options(server_options.chat_template_kwargs)
     hosts, origins = _items(server_options.allowed_hosts), _origins(server_options.allowed_origins)
     if job_options.check():
@@ -116,6 +118,8 @@ def serve(
 
 def _print_run_origin(model: str, output: Output) -> None:
     """Name the job that a run's weights come from now; a submitted server prints that only to its log."""
+    from tokenmill.inference.loading import folder_of
+
     if storage.exists(storage.join(storage.absolute(model), "run.json")):
         with contextlib.suppress(InputError):  # the run may have a checkpoint by the time the server starts
             print_origin(find_origin(model, folder_of(model, "checkpoint")), output)
@@ -123,6 +127,9 @@ def _print_run_origin(model: str, output: Output) -> None:
 
 def _download_for_nodes(model: str, options: ModelLoadOptions, output: Output) -> None:
     """Download what a submitted server takes from the Hub, since its node may have no internet."""
+    from tokenmill.inference.loading import folder_of
+    from tokenmill.inference.speculative.drafts import NGRAM
+
     draft = "" if options.draft == NGRAM else options.draft
     for place, port in ((model, "checkpoint"), (draft, "checkpoint"), (options.tokenizer, "tokenizer")):
         if place and storage.is_hub_model(path_or_hub(place)):
@@ -149,8 +156,10 @@ def _origins(text: str) -> list[str]:
     return origins
 
 
-def _run(service: Service, app: FastAPI, listening: socket.socket, log_level: str) -> None:
+def _run(service: "Service", app: "FastAPI", listening: socket.socket, log_level: str) -> None:
     """Answer requests until a signal comes; raises GangError or EndpointError if the model breaks."""
+    import uvicorn
+
     config = uvicorn.Config(app, log_level=log_level, timeout_graceful_shutdown=_GRACE_SECONDS)
     server = uvicorn.Server(config)
 
@@ -174,7 +183,7 @@ def _run(service: Service, app: FastAPI, listening: socket.socket, log_level: st
         raise _failure(service) from service.failure.result()
 
 
-def _failure(service: Service) -> GangError | EndpointError:
+def _failure(service: "Service") -> GangError | EndpointError:
     error = service.failure.result()
     if isinstance(error, GangError):
         return GangError(error.what, where=error.where, got=error.got, fix=error.fix)

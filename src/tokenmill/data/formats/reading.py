@@ -4,16 +4,18 @@ import codecs
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from tokenmill.data.consent.signals import read_signals
 from tokenmill.data.document import Document
-from tokenmill.data.extraction.worker import Worker
 from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.characters import repair_strings
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Piece
 from tokenmill.values import added, check_range
+
+if TYPE_CHECKING:  # extractors need the extra `data`, and readers of JSON lines do not
+    from tokenmill.data.extraction.worker import Worker
 
 __all__ = ["Account", "Format", "ReadContext", "ReaderConfig", "find_text"]
 
@@ -108,7 +110,7 @@ class ReadContext:
     piece: Piece
     config: ReaderConfig
     account: Account
-    pdf_worker: Worker | None = None
+    pdf_worker: "Worker | None" = None
     """Process for PDF files that all pieces share; without it, each file starts its own."""
 
     def whole(self) -> "ReadContext":
