@@ -22,7 +22,7 @@ fail() {
 
 case "$*" in
 '') part=quickstart extras=data,train ;;
---all) part=all extras=data,train,languages,gguf,serve,s3,mpi,classifiers,fla,dev ;;
+--all) part=all extras=data,train,languages,gguf,serve,structured,s3,mpi,classifiers,fla,dev ;;
 *) fail "unknown: $*; it takes --all, or nothing" ;;
 esac
 

@@ -1,9 +1,10 @@
 """The environment of this process: its variables, and defaults for the libraries that read their own."""
 
 import os
+import sys
 from collections.abc import Mapping
 
-__all__ = ["NETWORK_INTERFACE", "set_defaults", "user_variable", "variable"]
+__all__ = ["NETWORK_INTERFACE", "set_defaults", "use_utf8", "user_variable", "variable"]
 
 NETWORK_INTERFACE = "TOKENMILL_NETWORK_INTERFACE"
 """Variable that names the interface over which the ranks of a gang connect."""
@@ -27,3 +28,17 @@ def set_defaults(values: Mapping[str, str]) -> None:
         if not user_variable(name):
             os.environ[name] = value
             _defaults[name] = value
+
+
+def use_utf8() -> None:
+    """Make file names, arguments and logs UTF-8, for a command and its tasks, where they would be ASCII.
+
+    Python does so by itself in the C locale (PEP 540) unless that is turned off, and the choice is fixed at
+    its start. So the command replaces its process; the encoding of its own standard streams stays.
+    """
+    can_restart = sys.argv[0] not in ("", "-", "-c") and "utf8" not in sys._xoptions
+    if sys.getfilesystemencoding() == "ascii" and can_restart:
+        variables = {"PYTHONIOENCODING": "ascii", **os.environ, "PYTHONUTF8": "1"}
+        os.execve(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]], variables)  # noqa: S606
+    if "utf" not in variable("PYTHONIOENCODING").lower():
+        os.environ.pop("PYTHONIOENCODING", None)  # tasks print into logs, which are read as UTF-8

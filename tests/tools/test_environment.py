@@ -79,7 +79,9 @@ def test_it_installs_once_and_again_when_the_pins_change(checkout: Path) -> None
 def test_the_larger_environment_serves_both(checkout: Path) -> None:
     assert run(checkout)[0] == 0
     assert run(checkout, "--all")[0] == 0
-    assert installs(checkout)[1].endswith("-e .[data,train,languages,gguf,serve,s3,mpi,classifiers,fla,dev]")
+    assert installs(checkout)[1].endswith(
+        "-e .[data,train,languages,gguf,serve,structured,s3,mpi,classifiers,fla,dev]"
+    )
     assert run(checkout) == (0, "")
     assert run(checkout, "--all") == (0, "")
     assert len(installs(checkout)) == 2
@@ -90,7 +92,7 @@ def test_every_extra_but_four_is_in_the_larger_one(checkout: Path) -> None:
     run(checkout, "--all")
     extras = installs(checkout)[0].partition("[")[2].rstrip("]").split(",")
     # what the tests need of harness and encoders is in dev
-    assert {*extras, "remote", "spacy", "harness", "encoders"} == set(project["optional-dependencies"])
+    assert {*extras, "all", "remote", "spacy", "harness", "encoders"} == set(project["optional-dependencies"])
 
 
 def test_the_pins_satisfy_the_project_and_bound_the_patched_libraries() -> None:
@@ -98,7 +100,17 @@ def test_the_pins_satisfy_the_project_and_bound_the_patched_libraries() -> None:
     lines = (ROOT / "constraints.txt").read_text().splitlines()
     pairs = [line.split("==") for line in lines if "==" in line and "#" not in line]
     pins = {canonicalize_name(name): Version(version) for name, version in pairs}
-    patched = {"numba", "trafilatura", "aiobotocore"}
+    patched = {
+        "torch",
+        "numba",
+        "trafilatura",
+        "aiobotocore",
+        "aiohttp",
+        "fasttext",
+        "lm-eval",
+        "fla-core",
+        "typer",
+    }
     bounded = set()
     for group in (project["dependencies"], *project["optional-dependencies"].values()):
         for requirement in map(Requirement, group):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from lib.program import ROOT
 
-SOURCES = ("pyproject.toml", "README.md", "LICENSE", "src")
+SOURCES = ("pyproject.toml", "README.md", "LICENSE", "NOTICE", "src")
 
 
 def install(work: Path, *others: Path) -> Path:

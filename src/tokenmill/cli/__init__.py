@@ -21,7 +21,9 @@ from typing import Any
 import typer
 from typer.core import TyperGroup
 
+from tokenmill.api.stream_encoding import adapt_streams
 from tokenmill.cli.command import app, show_errors
+from tokenmill.environment import use_utf8
 from tokenmill.values import missing_package
 
 __all__ = ["COMMANDS", "app", "main"]
@@ -111,6 +113,8 @@ app.info.cls = _LazyGroup
 
 def main() -> None:
     """Entry point of the command line."""
+    use_utf8()
+    adapt_streams()
     set_threshold(100_000)  # imports create many objects and no garbage
     atexit.register(freeze)  # skips the collection at exit
     app(prog_name="tokenmill")

@@ -13,6 +13,8 @@ import typer
 
 import tokenmill
 from tokenmill.api.options import ControllerOption, DetachOption, Output, SetOption
+from tokenmill.api.stream_encoding import escape_symbols
+from tokenmill.commit import find_commit
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.inputs.cache import cached_listings
 from tokenmill.values import missing_package
@@ -50,6 +52,8 @@ def command(function: Callable[..., None], group: typer.Typer = app) -> Callable
     def wrapper(**values: Any) -> None:
         for key, cls in groups.items():
             values[key] = cls(**{item.name: values.pop(item.name) for item in fields(cls)})
+        if values["output"].json or values["output"].quiet:
+            escape_symbols()
         with show_errors(values["output"].debug), cached_listings():
             try:
                 function(**values)
@@ -109,7 +113,7 @@ SweepOption = Annotated[
 
 def _print_version(wanted: bool) -> None:
     if wanted:
-        print(f"tokenmill {tokenmill.__version__}")
+        print(f"tokenmill {tokenmill.__version__} (commit {find_commit() or 'unknown'})")
         raise typer.Exit
 
 

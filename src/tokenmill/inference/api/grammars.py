@@ -182,5 +182,5 @@ def _llguidance() -> Any:
     try:
         import llguidance
     except ImportError as error:
-        raise MissingExtraError.of("llguidance", "serve", "JSON schemas and regular expressions") from error
+        raise MissingExtraError.of("llguidance", "structured", "structured outputs") from error
     return llguidance
