@@ -5,7 +5,9 @@
 # tokens per step. 12,000 steps are 25 billion tokens, twenty per parameter (arXiv 2203.15556).
 #
 #     tokenmill run llama-1.2b --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout
+#         --set inputs.heldout=runs/tokens:tokens.heldout --set jobs.train.config.vocab_size=0
+#
+# The last option fits the model to the vocabulary of the shards. On a cluster, add --executor slurm --site NAME.
 name: llama-1.2b
 
 inputs:

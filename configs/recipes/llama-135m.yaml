@@ -5,7 +5,9 @@
 # billion tokens, of its 2,000 billion: set num_steps for more.
 #
 #     tokenmill run llama-135m --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout
+#         --set inputs.heldout=runs/tokens:tokens.heldout --set jobs.train.config.vocab_size=0
+#
+# The last option fits the model to the vocabulary of the shards. On a cluster, add --executor slurm --site NAME.
 name: llama-135m
 
 inputs:

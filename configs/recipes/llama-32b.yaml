@@ -6,7 +6,9 @@
 # (arXiv 2203.15556). On more nodes, add `parallel: {shard_group_size: 64}`.
 #
 #     tokenmill run llama-32b --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout
+#         --set inputs.heldout=runs/tokens:tokens.heldout --set jobs.train.config.vocab_size=0
+#
+# The last option fits the model to the vocabulary of the shards. On a cluster, add --executor slurm --site NAME.
 name: llama-32b
 
 inputs:

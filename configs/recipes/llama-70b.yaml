@@ -7,7 +7,9 @@
 # last stage about one layer.
 #
 #     tokenmill run llama-70b --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout
+#         --set inputs.heldout=runs/tokens:tokens.heldout --set jobs.train.config.vocab_size=0
+#
+# The last option fits the model to the vocabulary of the shards. On a cluster, add --executor slurm --site NAME.
 name: llama-70b
 
 inputs:

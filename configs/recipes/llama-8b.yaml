@@ -6,7 +6,9 @@
 # twenty per parameter (arXiv 2203.15556). `tokenmill plan` shows which other layouts fit.
 #
 #     tokenmill run llama-8b --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout
+#         --set inputs.heldout=runs/tokens:tokens.heldout --set jobs.train.config.vocab_size=0
+#
+# The last option fits the model to the vocabulary of the shards. On a cluster, add --executor slurm --site NAME.
 name: llama-8b
 
 inputs:

@@ -4,8 +4,7 @@
 # arXiv 2310.01889) and a larger RoPE base (arXiv 2309.16039, section 2). For one node of eight GPUs: 32,768 tokens
 # per sequence, half a million per step. Activations are recomputed if the GPUs' memory needs it.
 #
-#     tokenmill run long-context --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout --set inputs.model=MODEL
+#     tokenmill run long-context --set inputs.tokens=SHARDS --set inputs.heldout=HELDOUT_SHARDS --set inputs.model=MODEL
 #
 # - RULER before and after: --set benchmarks.suite=long-context --set inputs.tokenizer=TOKENIZER
 #

@@ -5,7 +5,9 @@
 # learning rate and the weight of the balance loss are our choice; 150,000 steps are 630 billion tokens.
 #
 #     tokenmill run moe-30b --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout
+#         --set inputs.heldout=runs/tokens:tokens.heldout --set jobs.train.config.vocab_size=0
+#
+# The last option fits the model to the vocabulary of the shards. On a cluster, add --executor slurm --site NAME.
 name: moe-30b
 
 inputs:

@@ -3,8 +3,7 @@
 # Finds the learning rate of a wide model on a narrow one (arXiv 2203.03466). Five learning rates at width 128, and the
 # same five at width 256, where the best should be the same.
 #
-#     tokenmill run mup-sweep --set inputs.tokens=runs/tokens:merge.tokens \
-#         --set inputs.heldout=runs/tokens:tokens.heldout
+#     tokenmill run mup-sweep --set inputs.tokens=SHARDS --set inputs.heldout=HELDOUT_SHARDS
 #
 # - Other learning rates: --sweep jobs.narrow.config.schedule.peak_learning_rate=3e-4,1e-3,3e-3
 # - All trainings: --set jobs.narrow.config.num_steps=1000 --set jobs.wide.config.num_steps=1000
