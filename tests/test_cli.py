@@ -473,3 +473,10 @@ def test_a_run_that_lacks_a_package_says_so_before_it_begins(tmp_path):
     assert "error: the package torch is not installed\n  where: jobs.size, " in done.stderr
     assert done.stderr.endswith("fix: pip install 'tokenmill[train]'\n")
     assert not (tmp_path / "run" / "jobs").exists()
+
+
+def test_a_dry_run_of_a_server_shows_its_script(world):
+    (world / "model.gguf").touch()
+    result = invoke("serve", "model.gguf", "--executor", "slurm", "--site", "example", "--dry-run")
+    assert "#SBATCH" in result.stdout, result.output
+    assert not (world / "runs").exists()

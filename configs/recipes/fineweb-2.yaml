@@ -6,6 +6,8 @@
 # the pages that FineWeb did not take for English; here GlotLID sees every page.
 #
 #     tokenmill run fineweb-2 --set "inputs.crawl=CRAWL/*.warc.gz" --set jobs.language.config.language=deu_Latn
+#
+# The word splitter of German, as of most languages, needs the extra spacy.
 name: fineweb-2
 
 inputs:

@@ -16,6 +16,7 @@ import typer
 from tokenmill import recipes, storage
 from tokenmill.api.driving import with_secrets
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement
+from tokenmill.api.plan_view import show_plan
 from tokenmill.cli.command import Output, SetOption
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver import run_recipe
@@ -39,6 +40,7 @@ class JobOptions:
     site: Annotated[str, typer.Option("--site", help="Site of the slurm executor.")] = ""
     run_dir: Annotated[str, typer.Option("--run-dir", help="Folder of the job.")] = "runs/serve"
     overrides: SetOption = None
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the job, and submit nothing.")] = False
 
     def check(self) -> bool:
         """Whether the server should run as a job.
@@ -50,9 +52,11 @@ class JobOptions:
             raise ConfigError(
                 "no executor for servers", where="--executor", expected="slurm", got=self.executor
             )
-        if not self.executor and (self.site or self.overrides):
+        if not self.executor and (self.site or self.overrides or self.dry_run):
             raise ConfigError(
-                "an option that only jobs have", where="--site, --set", fix="--executor slurm --site NAME"
+                "an option that only jobs have",
+                where="--site, --set, --dry-run",
+                fix="--executor slurm --site NAME",
             )
         return bool(self.executor)
 
@@ -95,9 +99,12 @@ def submit(words: Sequence[str], options: JobOptions, output: Output) -> None:
     key_file = os.path.abspath(config["words"][config["words"].index("--api-key-file") + 1])
     values = [f"jobs.serve.config={json.dumps(config)}", *(options.overrides or ())]
     placement = PlacementOptions(executor=options.executor, site=options.site)
-    executor = make_executor(placement, run_dir)
+    executor = make_executor(placement, run_dir, only_look=options.dry_run)
     recipe = with_secrets(recipes.load_recipe("serve", values), executor)
     _refuse_other_server(run_dir, options.run_dir, recipe.jobs[0].config)
+    if options.dry_run:
+        show_plan(output, recipe, run_dir, executor)
+        return
     run_recipe(recipe, run_dir, executor, detach=True, on_change=lambda _: None)
     save_placement(run_dir, placement)
     url = _wait(run_dir, options.run_dir)
