@@ -289,7 +289,8 @@ def _band(row: Mapping[str, Any], scale: float) -> str:
         live += change
         path.append(f"L{x:.1f} {base - height * live / peak:.1f}")
     start, end = changes[0][0] * scale, changes[-1][0] * scale
-    title = f"<title>{escape(row['name'])}: {len(row['spans'])} attempts, at most {peak} at a time</title>"
+    attempts = units.counted(len(row["spans"]), "attempt")
+    title = f"<title>{escape(row['name'])}: {attempts}, at most {peak} at a time</title>"
     band = f'<path class="band {row["state"]}" d="M{start:.1f} {base} {" ".join(path)} Z">{title}</path>'
     if end - start < _MIN_BAND:
         band = (
