@@ -28,7 +28,9 @@ _SHARED_MODULES = (
     "tokenmill.cli.plan",
     "tokenmill.cli.run",
     "tokenmill.data.tokenize",
+    "tokenmill.inference.loading",
     "tokenmill.inference.quantization.gptq",
+    "tokenmill.training.checkpointing.pretrained",
     "tokenmill.training.continued",
     "tokenmill.training.training_loop",
 )

@@ -1,0 +1,160 @@
+"""The package as users get it: built, without extras, and in an ASCII locale."""
+
+import importlib.metadata
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tomllib
+import zipfile
+from pathlib import Path
+
+import pytest
+from lib.program import ROOT
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from tokenmill.cli import COMMANDS
+from tokenmill.commit import find_commit
+
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+PACKAGE = ROOT / "src/tokenmill"
+EVERY_HELP = """
+import json, sys
+sys.modules.update(dict.fromkeys(set(sys.argv[1:]) - set(sys.modules)))
+import typer
+from typer.testing import CliRunner
+from tokenmill.cli import app
+
+def walk(command, words):
+    yield [*words, "--help"]
+    for name, inner in getattr(command, "commands", {}).items():
+        yield from walk(inner, [*words, name])
+
+lines = [*walk(typer.main.get_command(app), []), ["evaluate", "a/b", "--help"]]
+lines += [["serve", "."], ["ui", "."], ["generate", ".", "a"], ["chat", "."], ["export", ".", "a"]]
+print(json.dumps({" ".join(words): CliRunner().invoke(app, words).output for words in lines}))
+"""
+
+
+def output(*command, **options) -> str:
+    done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False, **options)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.strip()
+
+
+def with_dependencies(requirements) -> set[str]:
+    names = set()
+    for one in map(Requirement, requirements or ()):
+        if one.marker is None or one.marker.evaluate({"extra": ""}):
+            names |= {canonicalize_name(one.name), *with_dependencies(importlib.metadata.requires(one.name))}
+    return names
+
+
+def test_without_extras_every_help_works_and_errors_name_an_extra(tmp_path):
+    base = {"tokenmill", *with_dependencies(PROJECT["dependencies"])}
+    owners = importlib.metadata.packages_distributions()
+    absent = {name for name in owners if base.isdisjoint(map(canonicalize_name, owners[name]))}
+    assert {"torch", "numba", "fastapi", "tokenizers"} <= absent
+    printed = json.loads(output(sys.executable, "-c", EVERY_HELP, *absent, cwd=tmp_path))
+    assert {f"{name} --help" for name in [*COMMANDS, "evaluate compare"]} <= printed.keys()
+    for line, text in printed.items():
+        expected = "Usage:" if line.endswith("--help") else r"pip install 'tokenmill\[(serve|train)\]'"
+        assert re.search(expected, text), line
+
+
+def test_all_has_every_extra_but_three():
+    extras = PROJECT["optional-dependencies"]
+    assert extras.keys() - Requirement(*extras["all"]).extras == {"all", "classifiers", "mpi", "dev"}
+
+
+@pytest.fixture(
+    params=[{"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}, {"PYTHONIOENCODING": "ascii"}],
+    ids=["locale", "streams"],
+)
+def ascii_only(request) -> dict[str, str]:
+    return os.environ | request.param
+
+
+ECHO = """
+import subprocess, sys
+from tokenmill.cli import main
+from tokenmill.cli.command import Output, command
+
+@command
+def status(text: str, *, output: Output):
+    with open(text, "w") as log:
+        subprocess.run([sys.executable, "-c", f"print({text!r})"], stdout=log, check=True)
+    text += sys.stdin.read()
+    output.show(text, lambda: print(text))
+
+main()
+"""
+
+
+def test_text_survives_an_ascii_locale(ascii_only, tmp_path):
+    (tmp_path / "echo.py").write_text(ECHO)
+    command = (sys.executable, "echo.py", "status", "1 ± ü")
+    options = {"env": ascii_only, "cwd": tmp_path, "input": "…😀"}
+    assert output(*command, **options) == r"1 +- \u00fc...\ud83d\ude00"
+    assert (tmp_path / "1 ± ü").read_text() == "1 ± ü\n"
+    printed = output(*command, "--json", **options)
+    assert printed.isascii()
+    assert json.loads(printed) == "1 ± ü…😀"
+
+
+def test_help_in_an_ascii_locale(ascii_only):
+    assert "--set" in output(sys.executable, "-m", "tokenmill.cli", "run", "--help", env=ascii_only)
+
+
+def commit_all(folder: Path) -> str:
+    git = ("git", "-C", folder, "-c", "user.name=Test", "-c", "user.email=test@example.org")
+    for words in (["init"], ["add", "."], ["commit", "--allow-empty", "-m", "Add everything"]):
+        output(*git, *words)
+    return output(*git, "rev-parse", "HEAD")[:12]
+
+
+def test_the_commit_is_that_of_tokenmills_own_repository(tmp_path, monkeypatch):
+    package = tmp_path / "copy/src/tokenmill"
+    package.mkdir(parents=True)
+    (package.parent / "tokenmill_build.py").touch()
+    commit_all(tmp_path)
+    assert find_commit(package) == find_commit(tmp_path / "src/tokenmill") == ""
+    own = commit_all(tmp_path / "copy")
+    monkeypatch.setenv("GIT_DIR", str(tmp_path / ".git"))  # as in a hook of the other repository
+    assert find_commit(package) == own
+    (package.parent / "tokenmill_build.py").write_text("changed")
+    assert find_commit(package) == f"{own}-dirty"
+    monkeypatch.setenv("PATH", "")
+    assert find_commit(package) == ""
+
+
+@pytest.mark.slow
+def test_a_wheel_from_the_sdist_has_every_file_and_the_commit(tmp_path):
+    commit_all(tmp_path)  # an unrelated repository around everything
+    source = tmp_path / "source"
+    ignored = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info", "build", "dist", "runs", "tests")
+    shutil.copytree(ROOT, source, symlinks=True, ignore=ignored)
+    commit = commit_all(source)
+    expected = output("find", "-L", "tokenmill", "-type", "f", cwd=source / "src").splitlines()
+    build = "from setuptools import build_meta; build_meta.build_{}('..')"
+    output(sys.executable, "-c", build.format("sdist"), cwd=source)
+    [sdist] = tmp_path.glob("*.tar.gz")
+    output("tar", "xf", sdist, cwd=tmp_path)
+    output(sys.executable, "-c", build.format("wheel"), cwd=str(sdist).removesuffix(".tar.gz"))
+    with zipfile.ZipFile(*tmp_path.glob("*.whl")) as wheel:
+        names = wheel.namelist()
+        wheel.extractall(tmp_path / "installed")
+    assert {name for name in names if ".dist-info/" not in name} == {*expected, "tokenmill/commit.txt"}
+    assert any(name.endswith("licenses/NOTICE") for name in names)
+    assert all(f"tokenmill/slurm/{site.name}" in names for site in ROOT.glob("slurm/example*.yaml"))
+    version = output(sys.executable, "-m", "tokenmill.cli", "--version", cwd=tmp_path / "installed")
+    assert version.endswith(f"(commit {commit})")
+
+
+def test_the_notice_names_files_that_exist_and_all_weights():
+    named = {PACKAGE / name for name in re.findall(r"^    (\w+/\S+): ", (ROOT / "NOTICE").read_text(), re.M)}
+    assert [path for path in named if not path.exists()] == []
+    assert named > set(PACKAGE.glob("data/extraction/fast/weights/*"))
