@@ -77,11 +77,7 @@ class Newcomer:
             try:
                 yield process
             finally:
-                for number in (signal.SIGINT, signal.SIGKILL):
-                    if process.poll() is None:
-                        os.killpg(process.pid, number)
-                        with contextlib.suppress(subprocess.TimeoutExpired):
-                            process.wait(_STOP_SECONDS)
+                _stop(process)
 
     @contextlib.contextmanager
     def cluster(self) -> Iterator[None]:
@@ -94,3 +90,11 @@ class Newcomer:
             yield
         finally:
             self.prepare('python local_cluster/stop --folder "$PWD/cluster" --purge')
+
+
+def _stop(process: subprocess.Popen[bytes]) -> None:
+    for number in (signal.SIGINT, signal.SIGKILL):
+        if process.poll() is None:
+            os.killpg(process.pid, number)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(_STOP_SECONDS)
