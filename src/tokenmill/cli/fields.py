@@ -11,12 +11,17 @@ from typing import Annotated, Any
 
 import typer
 
-from tokenmill import moved
+from tokenmill import moved, recipes
 from tokenmill.cli.command import Output, command
-from tokenmill.config import load_entry, unknown
+from tokenmill.config import load_entry, nearest
 from tokenmill.custom import import_custom
 from tokenmill.data.filters.custom import find_class
 from tokenmill.data.pipeline import BLOCKS, BlockConfig
+from tokenmill.editing.docstrings import read_declarations, summarize
+from tokenmill.editing.lookup import SECTIONS, KeyListing, look_up_key, look_up_part, look_up_recipe
+from tokenmill.errors import ConfigError
+from tokenmill.executors.named_files import is_path
+from tokenmill.html.units import printable
 from tokenmill.executors.ports import ports_of
 from tokenmill.operations.tables import print_table
 from tokenmill.training.optimization.class_options import SCHEDULED, is_optimizer, options_of
@@ -33,21 +38,63 @@ def fields(
         str,
         typer.Argument(
             metavar="[NAME]",
-            help="A kind of block, such as regex; a class of your own, such as mine.rules.Short; an "
-            "optimizer, such as torch.optim.SGD; or the entry of a job.",
+            help="A recipe; a section, such as resources; a kind of block, such as regex; a class of your "
+            "own, such as mine.rules.Short; an optimizer, such as torch.optim.SGD; or the entry of a job.",
+        ),
+    ] = "",
+    job: Annotated[
+        str,
+        typer.Argument(
+            metavar="[JOB]", help="A job or a section of the recipe NAME, or a part such as train.schedule."
         ),
     ] = "",
     *,
     output: Output,
 ) -> None:
-    """Show the options of a block, class or job, with types and defaults; without NAME list the blocks."""
+    """Show the options of a recipe's job, a block or a class, with defaults; without NAME list the blocks."""
     kinds = {_kind(cls): cls for cls in typing.get_args(BlockConfig)}
     if not name:
         blocks = {kind: _summary(BLOCKS[cls]) for kind, cls in sorted(kinds.items())}
         output.show(
             blocks, lambda: print_table(["block", "what it does"], [*blocks.items()]), "\n".join(blocks)
         )
-        return
+    elif job:
+        _show_keys(look_up_part(name, job), output)
+    elif name not in kinds and (is_path(name) or name in recipes.list_recipes()):
+        _show_keys(look_up_recipe(name), output)
+    else:
+        try:  # this comes first, since a package of the user may be called ``jobs``
+            _show_class(name, kinds, output)
+        except ConfigError:
+            if (listing := look_up_key(name)) is None:
+                raise
+            _show_keys(listing, output)
+
+
+def _show_keys(listing: KeyListing, output: Output) -> None:
+    rows = [dataclasses.asdict(key) for key in listing.keys]
+    output.show(rows, lambda: _print_keys(listing), "\n".join(key.name for key in listing.keys))
+
+
+def _print_keys(listing: KeyListing) -> None:
+    """Print each key as an override, first those that the recipe sets."""
+    print(printable(listing.title))
+    written = [key for key in listing.keys if key.value]
+    others = [key for key in listing.keys if not key.value]
+    for heading, keys in (("Set by the recipe", written), ("Defaults", others)):
+        if keys:
+            print(f"\n{heading}")
+        for key in keys:
+            default = f"; default {key.default}" if key.value else ""
+            about = key.type + (default if key.default else "" if key.value else "; no default")
+            print(printable(f"  {key.name}={key.value or key.default}  ({about})"))
+            _print_meaning(key.meaning)
+    for note in listing.notes:
+        print("\n" + textwrap.fill(printable(note), 100, break_on_hyphens=False, break_long_words=False))
+
+
+def _show_class(name: str, kinds: dict[str, type[Any]], output: Output) -> None:
+    """Show the fields of a block, a class or the config of an entry."""
     ports = ""
     if "." in name and name.rpartition(".")[2][0:1].isupper():  # a class; entries are functions
         cls = _find_class(name)
@@ -57,7 +104,13 @@ def fields(
     elif name in kinds:
         cls = kinds[name]
     else:
-        raise unknown("kind of block", name, kinds, "tokenmill fields")
+        near = nearest(name, [*kinds, *recipes.list_recipes(), *SECTIONS])
+        raise ConfigError(
+            f"unknown kind of block, recipe, job or section {name!r}",
+            where="tokenmill fields",
+            expected=f"a name that `tokenmill fields` or `tokenmill recipes` lists, or {', '.join(SECTIONS)}",
+            fix=near or "name a recipe and its job, such as: tokenmill fields own-model train",
+        )
     options = list(_arguments(cls) if is_optimizer(cls) else _fields(cls))
     successor = moved.current_name(name)
     deprecation = f"\n  Deprecated: use {successor}." if successor != name else ""
@@ -111,42 +164,25 @@ def _describe_ports(function: Callable[..., None], cls: type[Any]) -> str:
 
 
 def _summary(cls: Any) -> str:
-    """First paragraph of a docstring; empty if it is the signature that ``dataclass`` generates."""
     # an optimizer without a docstring would inherit that of torch's base class
-    text = inspect.cleandoc(cls.__doc__ or "") if is_optimizer(cls) else inspect.getdoc(cls)
-    summary = (text or "").split("\n\n")[0].replace("\n", " ")
-    return "" if summary.startswith(f"{cls.__name__}(") else summary
+    return "" if is_optimizer(cls) and not cls.__doc__ else summarize(cls)
 
 
 def _fields(cls: type[Any], prefix: str = "") -> typing.Iterator[dict[str, str]]:
     """Name, type, default and docstring of each field, from the source; nested dataclasses are flattened."""
     hints = typing.get_type_hints(cls)
-    for name, (statement, after) in _declarations(cls).items():
+    for name, (statement, meaning) in read_declarations(cls).items():
         if (name == _KIND and not prefix) or typing.get_origin(hints[name]) is typing.ClassVar:
             continue
         if dataclasses.is_dataclass(inner := hints[name]) and isinstance(inner, type):
             yield from _fields(inner, f"{prefix}{name}.")
             continue
-        docstring = after.value if isinstance(after, ast.Expr) else None
-        meaning = docstring.value if isinstance(docstring, ast.Constant) else ""
         yield {
             "name": f"{prefix}{name}",
             "type": ast.unparse(statement.annotation),
             "default": _default(statement.value),
-            "meaning": " ".join(str(meaning).split()),
+            "meaning": meaning,
         }
-
-
-def _declarations(cls: type[Any]) -> dict[str, tuple[ast.AnnAssign, ast.stmt | None]]:
-    """Field, also an inherited one -> the statement that declares it last, and the next statement."""
-    found = {}
-    for owner in filter(dataclasses.is_dataclass, reversed(cls.__mro__)):
-        body = ast.parse(textwrap.dedent(inspect.getsource(owner))).body[0]
-        statements = body.body if isinstance(body, ast.ClassDef) else []
-        for statement, after in zip(statements, [*statements[1:], None], strict=True):
-            if isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name):
-                found[statement.target.id] = (statement, after)
-    return found
 
 
 def _default(value: ast.expr | None) -> str:
@@ -161,5 +197,9 @@ def _print(title: str, options: list[dict[str, str]]) -> None:
     for option in options:
         default = f" = {option['default']}" if option["default"] else ", must be given"
         print(f"\n  {option['name']}: {option['type']}{default}")
-        if option["meaning"]:
-            print(textwrap.fill(option["meaning"], 100, initial_indent="      ", subsequent_indent="      "))
+        _print_meaning(option["meaning"])
+
+
+def _print_meaning(meaning: str) -> None:
+    if meaning:
+        print(textwrap.fill(meaning, 100, initial_indent="      ", subsequent_indent="      "))

@@ -28,6 +28,7 @@ import typer
 
 from tokenmill import config, storage
 from tokenmill.cli.command import Output, command
+from tokenmill.editing.schemas import with_schema_line, without_schema_line
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError, StorageError
 from tokenmill.executors.job import Recipe
 from tokenmill.html.units import printable
@@ -90,7 +91,7 @@ def recipes(
 
 
 def _read_header(text: str) -> _Header:
-    lines = itertools.dropwhile(lambda line: line.strip() in ("", "---"), text.splitlines())
+    lines = itertools.dropwhile(lambda line: line.strip() in ("", "---"), without_schema_line(text).splitlines())
     comments = itertools.takewhile(lambda line: line.startswith("#"), lines)
     texts = [line.lstrip("#").removeprefix(" ").rstrip() for line in comments]
     first, *others = list(itertools.dropwhile(lambda line: not line, texts)) or [""]
@@ -226,7 +227,7 @@ def _write_copy(source: str, name: str, target: str) -> None:
     names = (name, Path(source).stem)
     text = "".join(_naming(line, names, target) if line.startswith("#") else line for line in lines)
     try:
-        is_new = storage.publish_once(target, text.encode())
+        is_new = storage.publish_once(target, with_schema_line(text, "recipe").encode())
     except StorageError as error:
         raise StorageError(
             "could not write the copy",

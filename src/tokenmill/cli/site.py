@@ -8,6 +8,7 @@ import yaml
 
 from tokenmill import recipes, storage, values
 from tokenmill.cli.command import Output, command
+from tokenmill.editing.schemas import with_schema_line
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.operations.site_probe import site_text
@@ -32,7 +33,7 @@ def site(
     path = name if name.endswith((".yaml", ".yml")) or "/" in name else f"slurm/{name}.yaml"
     if storage.exists(path):
         raise ConfigError("the site has a file already", where=path, fix="choose another name, or remove it")
-    text = site_text(ClusterFacts())
+    text = with_schema_line(site_text(ClusterFacts()), "site")
     storage.write_atomic(path, text.encode())
     note = f"written to {path}; use it with --executor slurm --site {shlex.quote(name)}"
     output.show(values.plain(recipes.load_site(path)), lambda: print(text, note, sep="\n"), path)

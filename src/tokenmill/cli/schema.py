@@ -1,0 +1,27 @@
+"""``tokenmill schema``."""
+
+from typing import Annotated
+
+import typer
+
+from tokenmill.cli.command import Output, command
+from tokenmill.editing.schemas import find_schema, format_schema_line
+
+__all__: list[str] = []
+
+
+@command
+def schema(
+    name: Annotated[str, typer.Argument(metavar="recipe|site", help="The kind of file.")],
+    comment: Annotated[
+        bool, typer.Option("--comment", help="Print the first line of a YAML file that names the schema.")
+    ] = False,
+    *,
+    output: Output,
+) -> None:
+    """Print the JSON schema with which an editor checks and completes recipes or sites."""
+    if comment:
+        line = format_schema_line(name)
+        output.show({"comment": line, "file": str(find_schema(name))}, lambda: print(line), line)
+    else:
+        print(find_schema(name).read_text("utf-8"), end="")

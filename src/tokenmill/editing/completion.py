@@ -1,0 +1,218 @@
+"""The words that may follow on a command line.
+
+It runs at every Tab, so it reads only local files, and imports neither commands nor the user's code.
+
+>>> [word.text for word in complete(["run", "own-model", "--set", "jobs.train.resources.gpus"])][0]
+'jobs.train.resources.gpus='
+"""
+
+import contextlib
+import json
+import os
+import re
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from tokenmill import config, recipes, storage
+from tokenmill.api.saved_command import read_command
+from tokenmill.editing.keys import DescribedKey, list_recipe_keys
+from tokenmill.editing.schemas import load_schema
+from tokenmill.editing.shells import CompletedWord
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.named_files import named_files
+from tokenmill.executors.run_state import read_run
+from tokenmill.recipes.short_keys import find_model_input
+
+__all__: list[str] = []
+
+COMMANDS_FILE = Path(__file__).with_name("commands.json")
+"""The arguments and options of each command, with what each takes: a list of words, or the name of a source
+such as ``run``. A flag takes null."""
+_FOLDERS = {
+    "recipe": "configs/recipes",
+    "site": "slurm",
+    "hardware": "configs/hardware",
+    "scenario": "configs/simulation",
+}
+_HAS_SHORT_KEY = re.compile(r"benchmarks\.\w+$|jobs\.[^.]+\.(config|resources|sharding|tolerance)\.")
+
+
+@dataclass(kw_only=True)
+class _Line:
+    """The words before the cursor, parsed."""
+
+    command: str = ""
+    arguments: list[str] = field(default_factory=list)
+    overrides: list[str] = field(default_factory=list)
+    option: str = ""
+    """The option whose value comes next."""
+
+
+def complete(words: Sequence[str]) -> list[CompletedWord]:
+    """Return the candidates for the last of the words after ``tokenmill``; all begin with that word."""
+    *before, typed = words
+    commands = json.loads(COMMANDS_FILE.read_bytes())
+    line = _parse(before, commands)
+    options = commands[line.command]["options"]
+    if before and re.fullmatch(r"[\d&]?[<>]+", before[-1]):
+        found = _find_paths(typed)
+    elif line.option:
+        found = _find_values(options[line.option], typed, line)
+    elif typed.startswith("--") and "=" in typed:
+        option, _, value = typed.partition("=")
+        found = _prefixed(f"{option}=", _find_values(options.get(option) or [], value, line))
+    elif typed.startswith("-"):
+        found = _whole(options)
+    else:
+        found = _find_arguments(commands, typed, line)
+    return sorted({word for word in found if word.text.startswith(typed)}, key=lambda word: word.text)
+
+
+def _parse(words: Sequence[str], commands: dict[str, Any]) -> _Line:
+    line = _Line()
+    for word in words:
+        if line.option == "--set" or word.startswith("--set="):
+            line.overrides.append(word.removeprefix("--set="))
+        if line.option:
+            line.option = ""
+        elif word.startswith("-"):
+            line.option = "" if commands[line.command]["options"].get(word) is None else word
+        elif not line.arguments and (name := f"{line.command} {word}".strip()) in commands:
+            line.command = name
+        else:
+            line.arguments.append(word)
+    return line
+
+
+def _find_arguments(commands: dict[str, Any], typed: str, line: _Line) -> list[CompletedWord]:
+    """Return subcommands and the values of the next argument; the options once all arguments are given."""
+    command = commands[line.command]
+    sources = command["arguments"][len(line.arguments) :]
+    if command["repeats"]:
+        sources = sources or command["arguments"][-1:]
+    names = [name.rpartition(" ") for name in commands if name and not line.arguments]
+    found = _whole(name for parent, _, name in names if parent == line.command)
+    if line.command == "fields" and not line.arguments:
+        found += _find_values("recipe", typed, line)
+    return found + _find_values(sources[0], typed, line) if sources else found or _whole(command["options"])
+
+
+def _find_values(source: str | list[str], typed: str, line: _Line) -> list[CompletedWord]:
+    if isinstance(source, list):
+        return _whole(source)
+    if source in _FOLDERS:
+        named = [name for name in named_files(_FOLDERS[source]) if name.startswith(typed)]
+        # Folders wait until no name fits, or a folder "web-pages" would stop the completion of "web".
+        endings = (".yaml", ".yml") if named else (".yaml", ".yml", "/")
+        return _whole(named) + [path for path in _find_paths(typed) if path.text.endswith(endings)]
+    if source == "run":
+        return _find_runs(typed)
+    if source == "path":
+        label = typed[: typed.find("=") + 1]  # as in NAME=MODEL
+        return _find_paths(typed) or _prefixed(label, _find_paths(typed[len(label) :]))
+    try:
+        return _whole(_find_jobs(line)) if source == "job" else _find_overrides(typed, line)
+    except (TokenmillError, OSError):  # the command itself will say what is wrong with the recipe or the run
+        return []
+
+
+def _find_paths(typed: str) -> list[CompletedWord]:
+    folder = typed[: typed.rfind("/") + 1]
+    start = typed[len(folder) :]
+    try:
+        with os.scandir(_expand(folder) or ".") as entries:
+            found = [each for each in entries if each.name.startswith(start) and (start or each.name[0] != ".")]
+            names = [f"{each.name}/" if each.is_dir() else each.name for each in found]
+    except OSError:  # no such folder, or not ours to read
+        return []
+    return [CompletedWord(folder + name, is_whole=not name.endswith("/")) for name in names]
+
+
+def _find_runs(typed: str) -> list[CompletedWord]:
+    """Return the runs that begin with a text, also those in ``runs``; other folders, which may hold some."""
+    folders = [path.text for path in _find_paths(typed) if not path.is_whole]
+    runs = [folder for folder in folders if os.path.isfile(_expand(f"{folder}run.json"))]
+    found = _whole(run.removesuffix("/") for run in runs)
+    if not typed and (usual := _find_runs("runs/")):
+        return found + usual
+    return found + [CompletedWord(folder, is_whole=False) for folder in folders if folder not in runs]
+
+
+def _find_jobs(line: _Line) -> list[str]:
+    if line.command == "fields":
+        return list(map(str, _read_recipe(line).get("jobs") or ()))
+    run = _first_argument(line)
+    return [job["name"] for job in read_run(run)["jobs"]] if run else []
+
+
+def _read_recipe(line: _Line) -> dict[str, Any]:
+    """Return the values of the recipe that a line is about, with the overrides that it has so far."""
+    name = line.command if line.command in ("doctor", "evaluate", "serve") else _first_argument(line)
+    if not name or line.command == "sync":
+        return {}
+    saved = read_command(name) if line.command == "resume" else None
+    if saved and saved.text:
+        values = config.parse_yaml(saved.text, saved.recipe)
+    else:
+        values = config.load_yaml(recipes.find_recipe(saved.recipe if saved else name))
+    for text in [*(saved.overrides if saved else ()), *line.overrides]:
+        if text.startswith("jobs."):  # only these can add keys, such as those of a new block
+            with contextlib.suppress(TokenmillError):
+                values = config.override(values, [text])
+    return values.mapping
+
+
+def _find_overrides(typed: str, line: _Line) -> list[CompletedWord]:
+    """Return keys up to their next dot; after ``=``, the choices of the key, or paths."""
+    keys = {key.name: key for key in list_recipe_keys(load_schema("recipe"), _read_recipe(line))}
+    if line.command == "sync":
+        keys = {name: key for name, key in keys.items() if name.startswith("tracking.")}
+    keys |= _find_common_spellings(keys)
+    name, equals, value = typed.partition("=")
+    if not any(f"{full}=".startswith(name + equals) for full in keys):
+        keys = _find_short_keys(keys)
+    if not equals:
+        rests = [f"{full}="[len(typed) :] for full in keys if full.startswith(typed)]
+        return [CompletedWord(typed + "".join(rest.partition(".")[:2]), is_whole=False) for rest in rests]
+    if name in keys and (keys[name].choices or "string" not in keys[name].type):
+        return _prefixed(f"{name}=", _whole(keys[name].choices))
+    return _prefixed(f"{name}=", _find_paths(value))
+
+
+def _find_common_spellings(keys: dict[str, DescribedKey]) -> dict[str, DescribedKey]:
+    """Return ``inputs.model`` and ``budget.minutes``, for a recipe that has them under other names."""
+    inputs = [name.removeprefix("inputs.") for name in keys if name.startswith("inputs.")]
+    meant = {"inputs.model": f"inputs.{find_model_input(inputs)}", "budget.minutes": "jobs.size.config.minutes"}
+    return {name: keys[full] for name, full in meant.items() if full in keys}
+
+
+def _find_short_keys(keys: dict[str, DescribedKey]) -> dict[str, DescribedKey]:
+    """Return the keys whose last part is enough for ``--set``, by that part."""
+    paths = {tuple(name.split(".")): key for name, key in keys.items() if _HAS_SHORT_KEY.match(name)}
+    counts = Counter(inner[-1] for inner in {path[: end + 1] for path in paths for end in range(len(path))})
+    counts["learning_rate"] += counts["peak_learning_rate"]
+    last = {path[-1]: key for path, key in paths.items()}
+    if "peak_learning_rate" in last:
+        last["learning_rate"] = last["peak_learning_rate"]
+    first = {name.split(".")[1]: key for name, key in keys.items() if name.startswith(("inputs.", "budget."))}
+    return {name: key for name, key in last.items() if counts[name] == 1} | first
+
+
+def _first_argument(line: _Line) -> str:
+    """Return the recipe or the run of a line; empty if it has none yet, or if reading it needs a network."""
+    return _expand(line.arguments[0]) if line.arguments and storage.is_local(line.arguments[0]) else ""
+
+
+def _expand(path: str) -> str:
+    return os.path.expanduser(os.path.expandvars(path))
+
+
+def _whole(texts: Iterable[str]) -> list[CompletedWord]:
+    return [CompletedWord(text) for text in texts]
+
+
+def _prefixed(prefix: str, words: Iterable[CompletedWord]) -> list[CompletedWord]:
+    return [CompletedWord(prefix + word.text, word.is_whole) for word in words]

@@ -1,0 +1,42 @@
+"""Docstrings of config classes and their fields. Python discards the latter, so they come from the source."""
+
+import ast
+import dataclasses
+import functools
+import inspect
+import textwrap
+from typing import Any
+
+__all__: list[str] = []
+
+
+def read_declarations(cls: type[Any]) -> dict[str, tuple[ast.AnnAssign, str]]:
+    """Return the statement that last declares each field, also an inherited one, and its docstring."""
+    found: dict[str, tuple[ast.AnnAssign, str]] = {}
+    for owner in filter(dataclasses.is_dataclass, reversed(cls.__mro__)):
+        statements = _read_body(owner)
+        for statement, after in zip(statements, [*statements[1:], None], strict=False):
+            if isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name):
+                name = statement.target.id
+                inherited = found[name][1] if name in found else ""
+                found[name] = (statement, _read_docstring(after) or inherited)
+    return found
+
+
+def summarize(owner: Any) -> str:
+    """Return the first paragraph of a docstring; empty if it is the signature that ``dataclass`` writes."""
+    summary = " ".join((inspect.getdoc(owner) or "").split("\n\n")[0].split())
+    return "" if summary.startswith(f"{owner.__name__}(") else summary
+
+
+@functools.cache
+def _read_body(cls: type[Any]) -> list[ast.stmt]:
+    node = ast.parse(textwrap.dedent(inspect.getsource(cls))).body[0]
+    return node.body if isinstance(node, ast.ClassDef) else []
+
+
+def _read_docstring(statement: ast.stmt | None) -> str:
+    match statement:
+        case ast.Expr(ast.Constant(str(text))):
+            return " ".join(text.split())
+    return ""

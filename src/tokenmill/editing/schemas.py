@@ -1,0 +1,77 @@
+"""The shipped JSON schemas of recipes and sites, and the comment that names one to an editor."""
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+from tokenmill.values import unknown
+
+__all__ = ["load_schema"]
+
+Schema = dict[str, Any]
+
+SCHEMAS = ("recipe", "site")
+_SCHEMA_LINE = re.compile(r"^#\s*yaml-language-server\s*:.*\n?", re.MULTILINE)
+
+
+def find_schema(name: str) -> Path:
+    """Return the file of the schema ``recipe`` or ``site``."""
+    if name not in SCHEMAS:
+        raise unknown("schema", name, SCHEMAS, "tokenmill schema")
+    return Path(__file__).absolute().with_name(f"{name}.schema.json")
+
+
+def load_schema(name: str) -> Schema:
+    """Return the JSON schema (draft 7) ``recipe`` or ``site``.
+
+    Raises:
+        ConfigError: there is no schema of this name.
+    """
+    schema: Schema = json.loads(find_schema(name).read_bytes())
+    return schema
+
+
+def format_schema_line(name: str) -> str:
+    """Return the comment that names the installed schema, which needs no network and follows upgrades."""
+    # A URI, because the language server would end a path at its first space.
+    return f"# yaml-language-server: $schema={find_schema(name).as_uri()}"
+
+
+def with_schema_line(text: str, name: str) -> str:
+    """Return a YAML text that names the installed schema, unless the user has named one of their own."""
+    found = _SCHEMA_LINE.search(text)
+    if found and f"/tokenmill/editing/{name}.schema.json" not in found[0]:
+        return text
+    newline = "\r\n" if "\r\n" in text else "\n"
+    return format_schema_line(name) + newline + without_schema_line(text)
+
+
+def without_schema_line(text: str) -> str:
+    """Return a YAML text without the comments that are meant for the language server."""
+    return _SCHEMA_LINE.sub("", text)
+
+
+def refer_to(name: str) -> Schema:
+    """Return the schema that stands for a definition."""
+    return {"$ref": f"#/definitions/{name}"}
+
+
+def referred_name(schema: Schema) -> str:
+    """Return the name of the definition that a schema stands for; empty if it stands for none."""
+    return str(schema.get("$ref", "")).rpartition("/")[2]
+
+
+def build_case(key: str, names: list[str], then: Schema) -> Schema:
+    """Return the item of ``allOf`` that applies a schema to mappings whose ``key`` is one of the names."""
+    return {"if": {"type": "object", "required": [key], "properties": {key: {"enum": names}}}, "then": then}
+
+
+def read_cases(schema: Schema) -> dict[tuple[str, str], Schema]:
+    """Return the schemas that were given to ``build_case``, by key and name."""
+    return {
+        (key, name): case["then"]
+        for case in schema.get("allOf", ())
+        for key, condition in case["if"]["properties"].items()
+        for name in condition["enum"]
+    }

@@ -1,0 +1,127 @@
+"""The commands as typer has them: their page in the reference, and their table for shell completion."""
+
+import inspect
+import re
+import typing
+from collections.abc import Iterator
+from typing import Any
+
+from lib.reference.markdown import format_code, format_table, format_text, join_blocks
+from typer.main import get_command
+
+from tokenmill.api.placement import _EXECUTORS
+from tokenmill.cli import COMMANDS, app
+from tokenmill.data.pipeline import BlockConfig
+from tokenmill.editing.lookup import SECTIONS
+from tokenmill.executors.control.controller import KINDS
+
+_COMMON_OPTIONS = ("--json", "--quiet", "--debug")
+_SOURCES: dict[str, str | list[str]] = {
+    "recipe": "recipe",
+    "recipes name": "recipe",
+    "fields name": sorted([*SECTIONS, *(cls.kind for cls in typing.get_args(BlockConfig))]),
+    "run_dir": "run",
+    "from_run": "run",
+    "folders": "run",
+    "job": "job",
+    "target": "job",
+    "overrides": "override",
+    "sweep": "override",
+    "site": "site",
+    "site name": "site",
+    "hardware": "hardware",
+    "simulate": "scenario",
+    "executor": list(_EXECUTORS),
+    "controller": list(KINDS),
+    "prompts": [],
+}
+"""The completion of a parameter, by its name or by that of its command and its own."""
+_NO_PATH = re.compile(r"N|NAMES?|TEXT|JSON|MODULE|KEY=VALUE")
+
+
+def build_command_table() -> dict[str, Any]:
+    """Return the content of ``commands.json``."""
+    table = {}
+    for name, command in _walk_commands(get_command(app), ""):
+        arguments, options = _split_parameters(command)
+        sources = {word: _find_source(name, each) for each in options for word in _spellings(each)}
+        table[name] = {
+            "arguments": [_find_source(name, each) for each in arguments],
+            "repeats": any(each.nargs == -1 for each in arguments),
+            "options": sources | {"--help": None},
+        }
+    return table
+
+
+def format_commands_page() -> str:
+    """Return the page with every command and its options."""
+    commands = dict(_walk_commands(get_command(app), ""))
+    common = [each for each in commands["run"].params if each.opts[0] in _COMMON_OPTIONS]
+    rows = [(f"[`{name}`](#tokenmill-{name})", format_text(line)) for name, line in COMMANDS.items()]
+    return join_blocks(
+        "# Commands",
+        "`tokenmill COMMAND --help` prints the same in a terminal.",
+        format_table(["command", "purpose"], rows),
+        "Every command takes these options:",
+        _format_parameters(common),
+        *(_format_command(name, command) for name, command in commands.items() if name),
+    )
+
+
+def _walk_commands(command: Any, name: str) -> Iterator[tuple[str, Any]]:
+    yield name, getattr(command, "default", command)  # ``evaluate`` is a group and a command
+    for child in command.list_commands(None) if hasattr(command, "list_commands") else ():
+        yield from _walk_commands(command.get_command(None, child), f"{name} {child}".strip())
+
+
+def _split_parameters(command: Any) -> tuple[list[Any], list[Any]]:
+    """Return the arguments of a command, and the options that its help shows."""
+    arguments = [each for each in command.params if each.param_type_name == "argument"]
+    return arguments, [each for each in command.params if each not in arguments and not each.hidden]
+
+
+def _spellings(option: Any) -> list[str]:
+    return [*option.opts, *option.secondary_opts]
+
+
+def _find_source(command: str, parameter: Any) -> str | list[str] | None:
+    if getattr(parameter, "is_flag", False):
+        return None
+    for key in (f"{command} {parameter.name}", parameter.name):
+        if key in _SOURCES:
+            return _SOURCES[key]
+    metavar = parameter.metavar or ""
+    if re.fullmatch(r"[a-z0-9]+(\|[a-z0-9]+)+", metavar):
+        return metavar.split("|")
+    is_path = parameter.type.name in ("text", "str", "path") and not _NO_PATH.fullmatch(metavar)
+    return "path" if is_path else list(getattr(parameter.type, "choices", ()))
+
+
+def _format_command(name: str, command: Any) -> str:
+    arguments, options = _split_parameters(command)
+    usage = " ".join(["tokenmill", name, *map(_format_usage, arguments), "[OPTIONS]"])
+    paragraphs = inspect.cleandoc(command.help or "").replace("\b", "").split("\n\n")
+    own = [each for each in options if each.opts[0] not in _COMMON_OPTIONS]
+    return join_blocks(
+        f"## tokenmill {name}",
+        f"```text\n{usage}\n```",
+        *map(format_text, paragraphs),
+        _format_parameters([*arguments, *own]),
+    )
+
+
+def _format_usage(parameter: Any) -> str:
+    if parameter.param_type_name == "option":
+        value = "" if parameter.is_flag else f" {parameter.metavar or 'VALUE'}"
+        return ", ".join(_spellings(parameter)) + value
+    name = parameter.name.upper() if parameter.required else f"[{parameter.name.upper()}]"
+    return str(parameter.metavar or (f"{name}..." if parameter.nargs == -1 else name))
+
+
+def _format_parameters(parameters: list[Any]) -> str:
+    rows = []
+    for each in parameters:
+        is_shown = each.show_default and each.default is not None and each.default is not False
+        default = "required" if each.required else format_code(str(each.default) if is_shown else "")
+        rows.append((format_code(_format_usage(each)), default, format_text(each.help or "")))
+    return format_table(["option", "default", "meaning"], rows)

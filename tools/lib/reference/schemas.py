@@ -1,0 +1,134 @@
+"""The schemas of recipes and sites: those of their config classes, and what the loader adds to them."""
+
+import importlib
+import inspect
+import re
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import tokenmill
+from tokenmill import moved
+from tokenmill.editing.schema_builder import SchemaBuilder
+from tokenmill.editing.schemas import Schema, build_case, referred_name
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.job import Job
+from tokenmill.executors.planning.tracking import TrackingConfig
+from tokenmill.recipes.benchmarks_config import BenchmarksConfig
+from tokenmill.recipes.budget.config import BudgetConfig
+from tokenmill.recipes.new_tokens import NewTokensConfig
+from tokenmill.recipes.sweep.section import SweepOptions
+from tokenmill.values import load_entry
+
+_DRAFT = "http://json-schema.org/draft-07/schema#"  # the newest that all YAML editors read
+_DEFINES_ENTRY = re.compile(r"^def run\w*\(\s*\w+: [\w.\"]+,\s*\w+: Task,?\s*\)", re.MULTILINE)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecipeFile:
+    """A recipe of tokenmill: a graph of jobs, and the inputs that they read."""
+
+    name: str
+    """Name of the recipe in reports."""
+    inputs: Mapping[str, str | tuple[str, ...] | None] = field(default_factory=dict)
+    """A path, a glob, a URL or a list of these, by name. With null it must be given, with [] it may be."""
+    jobs: Mapping[str, Job]
+    """The jobs by their names."""
+    secrets: Mapping[str, str] = field(default_factory=dict)
+    """Environment variable -> the file from which each task reads its value."""
+    benchmarks: BenchmarksConfig = field(default_factory=BenchmarksConfig)
+    """Adds the jobs that score models on benchmarks."""
+    budget: BudgetConfig | None = None
+    """Time and hardware, from which the sizes of all jobs follow."""
+    new_tokens: NewTokensConfig | None = None
+    """Tokens to add to a model and its tokenizer."""
+    sweep: SweepOptions | None = None
+    """Dotted keys, each with a list of values to run and compare; and the options of the sweep."""
+    tracking: TrackingConfig | None = None
+    """Trackers that receive curves and scores."""
+
+
+def find_entries() -> dict[str, type[Any]]:
+    """Return the config class of every function ``run…(config, task)`` of the package, by its dotted name."""
+    package = Path(tokenmill.__file__).parent
+    entries = {}
+    for path in sorted(package.rglob("*.py")):
+        if _DEFINES_ENTRY.search(path.read_text("utf-8")):
+            module = ".".join(path.relative_to(package.parent).with_suffix("").parts)
+            functions = inspect.getmembers(importlib.import_module(module), _is_entry)
+            entries |= {f"{module}.{name}": load_entry(f"{module}.{name}")[1] for name, _ in functions}
+    return {name: cls for name, cls in entries.items() if moved.current_name(name) == name}
+
+
+def build_recipe_schema(entries: Mapping[str, type[Any]]) -> Schema:
+    """Return the schema of a recipe file, in which the entry of a job selects the keys of its config."""
+    builder = SchemaBuilder(has_references=True)
+    definitions = builder.definitions
+    root = definitions.pop(referred_name(builder.build(RecipeFile)))
+    _complete_job(builder, entries)
+    # A swept key has a dot in it, or merges into a whole section.
+    definitions["SweepOptions"]["patternProperties"] = {r"\.|\+$": {"type": ["array", "object", "null"]}}
+    # The loader turns a model with only some keys into ``model_changes``, where the RoPE base may be "auto".
+    model = definitions["TransformerConfig"]["properties"]
+    model["rope_theta"]["anyOf"] = [{"$ref": model["rope_theta"].pop("$ref")}, {"enum": ["auto"]}]
+    for definition in definitions.values():
+        if changes := definition.get("properties", {}).get("model_changes"):
+            changes["propertyNames"] = {"enum": list(model)}
+    # The class keeps its first default for stored jobs; see ``recipes.editions``.
+    definitions["PiiConfig"]["properties"]["version"]["default"] = 2
+    return _as_document("recipe", root, definitions) | {"required": ["name", "jobs"]}
+
+
+def build_site_schema() -> Schema:
+    """Return the schema of a site's file."""
+    builder = SchemaBuilder(has_references=False)
+    root = builder.definitions.pop(referred_name(builder.build(Site)))
+    keys = root["properties"]
+    keys["name"]["description"] = "Name of the site; that of its file if it is left out."
+    about = {key: keys["tracking"][key] for key in ("default", "description")}
+    keys["tracking"] = builder.build(TrackingConfig) | about
+    return _as_document("site", root, builder.definitions)
+
+
+def _is_entry(value: Any) -> bool:
+    if not inspect.isfunction(value) or not value.__name__.startswith("run"):
+        return False
+    hints = [parameter.annotation for parameter in inspect.signature(value).parameters.values()]
+    return len(hints) == 2 and getattr(hints[1], "__name__", hints[1]) == "Task"
+
+
+def _find_old_names(entries: Mapping[str, type[Any]]) -> dict[str, type[Any]]:
+    """Return the config class of each entry that has moved, by its old name."""
+    functions = {entry.rpartition(".")[2] for entry in entries}
+    functions |= {name for names in moved.NAMES.values() for name in names if name.startswith("run")}
+    names = sorted(f"{module}.{name}" for module in {*moved.MODULES, *moved.NAMES} for name in functions)
+    current = {name: moved.current_name(name) for name in names if name not in entries}
+    return {old: entries[new] for old, new in current.items() if new in entries}
+
+
+def _complete_job(builder: SchemaBuilder, entries: Mapping[str, type[Any]]) -> None:
+    job = builder.definitions["Job"]
+    keys = job["properties"]
+    del keys["name"]  # it is the key above the job
+    for key in ("former_config", "sized"):  # the loader sets these
+        keys[key]["doNotSuggest"] = True
+    old = _find_old_names(entries)
+    message = "Expected an entry of tokenmill, or the dotted name of your own function."
+    custom = {"type": "string", "pattern": r"^(?!tokenmill\.).+\..+", "patternErrorMessage": message}
+    choices = builder.build_choice({"enum": list(entries)}, {"enum": list(old), "doNotSuggest": True}, custom)
+    keys["entry"] = choices | {"description": keys["entry"]["description"]}
+    names = defaultdict(list)
+    for name, cls in {**entries, **old}.items():
+        names[cls].append(name)
+    job["required"] = ["entry"]
+    job["allOf"] = [
+        build_case("entry", each, {"properties": {"config": builder.build(cls)}}) for cls, each in names.items()
+    ]
+
+
+def _as_document(name: str, root: Schema, definitions: Schema) -> Schema:
+    head = {"$schema": _DRAFT, "$comment": "Generated from the config classes.", "title": f"tokenmill {name}"}
+    body = {key: root[key] for key in ("description", "additionalProperties", "properties")}
+    return {**head, "type": "object", **body, "definitions": dict(sorted(definitions.items()))}
