@@ -1,11 +1,13 @@
 """tokenmill fields: the options of a recipe."""
 
 import json
+import sys
 import typing
 
 import pytest
 from typer.testing import CliRunner, Result
 
+from tokenmill import recipes
 from tokenmill.cli import app
 from tokenmill.data.pipeline import BlockConfig
 
@@ -83,3 +85,85 @@ def test_a_deprecated_entry_and_field_name_their_successors() -> None:
     assert "Deprecated: use tokenmill" not in invoke(entry).stdout
     meanings = {one["name"]: one["meaning"] for one in json.loads(invoke(entry, "--json").stdout)}
     assert "Deprecated: use ``sharding: none``" in meanings["parallel.shard_optimizer"]
+
+
+def keys_of(*words: str) -> dict[str, dict[str, str]]:
+    result = invoke(*words, "--json")
+    assert result.exit_code == 0, result.output
+    return {one["name"]: one for one in json.loads(result.stdout)}
+
+
+def test_a_job_has_full_keys_with_the_recipes_values_and_the_defaults() -> None:
+    key = keys_of("own-model", "clean")["jobs.clean.config.blocks.gopher_repetition.max_duplicate_lines"]
+    assert (key["value"], key["default"], key["type"]) == ("0.6", "0.3", "number")
+    assert f"  {key['name']}=0.6  (number; default 0.3)\n" in invoke("own-model", "clean").stdout
+    assert "in place of their defaults" in invoke("own-model", "train").stdout
+
+
+@pytest.mark.slow_except("web", "sft")
+@pytest.mark.parametrize("name", ["web", "sft", "dpo", "rlhf", "dclm", "quickstart"])
+def test_setting_every_key_to_its_shown_value_changes_no_config(name: str) -> None:
+    before = recipes.load_recipe(name, need_inputs=False)
+    keys = {key: one for key, one in keys_of(name, "jobs").items() if ".config." in key}
+    values = {key: one["value"] or one["default"] for key, one in keys.items() if not one["part_of"]}
+    after = recipes.load_recipe(name, [f"{key}={value}" for key, value in values.items()], need_inputs=False)
+    assert len(values) > 40
+    for old, new in zip(before.jobs, after.jobs, strict=True):
+        assert "size" in old.inputs or new.config == old.config  # a sized training records what was written
+
+
+@pytest.mark.parametrize(
+    ("words", "shown", "left_out"),
+    [
+        ("own-model", "jobs.size.config.minutes", "jobs.train.config.seed"),
+        ("own-model train.schedule", "jobs.train.config.schedule.warmup_steps", "jobs.train.config.seed"),
+        ("chat-model budget", "budget.gpus", "inputs.documents"),
+        ("train", "jobs.train.config.schedule.peak_learning_rate", "jobs.train.sized"),
+        ("jobs.train.config", "jobs.train.config.seq_len", "jobs.train.resources.gpus"),
+        ("resources", "jobs.JOB.resources.gpus", "jobs.JOB.layout"),
+        ("site", "container.image", "jobs"),
+        ("ScheduleConfig", "warmup_steps", "seed"),
+    ],
+)
+def test_recipes_jobs_and_sections_by_name(words: str, shown: str, left_out: str) -> None:
+    assert keys_of(*words.split()).keys() & {shown, left_out} == {shown}
+
+
+def test_a_misspelt_recipe_job_or_key_is_answered_with_the_right_one() -> None:
+    assert "did you mean 'own-model'" in invoke("own-modl").stderr
+    assert "did you mean 'train'" in invoke("own-model", "trian").stderr
+    assert "did you mean 'train.schedule'" in invoke("own-model", "train.shedule").stderr
+
+
+OWN_CODE = """
+from dataclasses import dataclass
+
+@dataclass(frozen=True, kw_only=True)
+class Resources:
+    min_words: int = 3
+    "Shorter texts are dropped."
+
+    def judge(self, document): ...
+
+def train(config: Resources, task): ...
+"""
+OWN_RECIPE = """
+name: mine
+jobs:
+  count: {entry: jobs.train, config: {min_word: 4}}
+  clean: {entry: tokenmill.data.pipeline.run, config: {blocks: [{kind: jobs.Resources}]}}
+"""
+
+
+def test_custom_entries_and_blocks_even_if_their_names_are_like_ours(tmp_path, monkeypatch, request) -> None:
+    (tmp_path / "jobs.py").write_text(OWN_CODE)
+    (tmp_path / "mine.yaml").write_text(OWN_RECIPE)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    request.addfinalizer(lambda: sys.modules.pop("jobs", None))
+    keys = keys_of("mine.yaml", "count")
+    assert keys["jobs.count.config.min_words"]["meaning"] == "Shorter texts are dropped."
+    assert keys["jobs.count.config.min_word"]["meaning"] == "Unknown key; did you mean 'min_words'?"
+    assert "jobs.count.resources.gpus" in keys
+    assert keys_of("mine.yaml", "clean")["jobs.clean.config.blocks.0.min_words"]["default"] == "3"
+    assert list(keys_of("jobs.train")) == ["min_words"]

@@ -18,6 +18,7 @@ from tokenmill.custom import import_custom
 from tokenmill.data.filters.custom import find_class
 from tokenmill.data.pipeline import BLOCKS, BlockConfig
 from tokenmill.editing.docstrings import read_declarations, summarize
+from tokenmill.editing.keys import DescribedKey
 from tokenmill.editing.lookup import SECTIONS, KeyListing, look_up_key, look_up_part, look_up_recipe
 from tokenmill.errors import ConfigError
 from tokenmill.executors.named_files import is_path
@@ -79,15 +80,15 @@ def _show_keys(listing: KeyListing, output: Output) -> None:
 def _print_keys(listing: KeyListing) -> None:
     """Print each key as an override, first those that the recipe sets."""
     print(printable(listing.title))
-    written = [key for key in listing.keys if key.value]
-    others = [key for key in listing.keys if not key.value]
-    for heading, keys in (("Set by the recipe", written), ("Defaults", others)):
-        if keys:
-            print(f"\n{heading}")
+    groups: dict[str, list[DescribedKey]] = {}
+    for key in sorted(listing.keys, key=lambda key: (not key.value, bool(key.part_of))):
+        heading = f"Defaults of {key.part_of}, once one of its keys is set" if key.part_of else "Defaults"
+        groups.setdefault("Set by the recipe" if key.value else heading, []).append(key)
+    for heading, keys in groups.items():
+        print(f"\n{printable(heading)}")
         for key in keys:
-            default = f"; default {key.default}" if key.value else ""
-            about = key.type + (default if key.default else "" if key.value else "; no default")
-            print(printable(f"  {key.name}={key.value or key.default}  ({about})"))
+            default = f"; default {key.default}" if key.value and key.default else ""
+            print(printable(f"  {key.name}={key.value or key.default}  ({key.type}{default})"))
             _print_meaning(key.meaning)
     for note in listing.notes:
         print("\n" + textwrap.fill(printable(note), 100, break_on_hyphens=False, break_long_words=False))

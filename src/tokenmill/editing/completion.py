@@ -175,7 +175,8 @@ def _find_overrides(typed: str, line: _Line) -> list[CompletedWord]:
     if not any(f"{full}=".startswith(name + equals) for full in keys):
         keys = _find_short_keys(keys)
     if not equals:
-        rests = [f"{full}="[len(typed) :] for full in keys if full.startswith(typed)]
+        innermost = keys.keys() - {full.rpartition(".")[0] for full in keys}
+        rests = [f"{full}="[len(typed) :] for full in innermost if full.startswith(typed)]
         return [CompletedWord(typed + "".join(rest.partition(".")[:2]), is_whole=False) for rest in rests]
     if name in keys and (keys[name].choices or "string" not in keys[name].type):
         return _prefixed(f"{name}=", _whole(keys[name].choices))

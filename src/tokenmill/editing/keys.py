@@ -9,7 +9,7 @@
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill import config
@@ -33,11 +33,13 @@ class DescribedKey:
     default: str
     meaning: str
     choices: tuple[str, ...]
+    part_of: str = ""
+    """The optional config above it, such as ``lora``, if that is not set: the default then has no effect."""
 
 
-def list_keys(schema: Schema, written: Mapping[str, Any], path: config.Path = ()) -> list[DescribedKey]:
-    """Return the innermost keys of a schema and of the values that are written for it, below ``path``."""
-    return list(_walk(schema, written, path, schema["definitions"]))
+def list_keys(schema: Schema, written: Mapping[str, Any]) -> list[DescribedKey]:
+    """Return the innermost keys of a schema and of its written values, and optional configs that are off."""
+    return list(_walk(schema, written, (), schema["definitions"]))
 
 
 def list_recipe_keys(schema: Schema, recipe: Mapping[str, Any]) -> list[DescribedKey]:
@@ -87,9 +89,8 @@ def format_yaml(value: Any) -> str:
 
 def _walk(schema: Schema, value: Any, path: config.Path, definitions: Schema) -> Iterator[DescribedKey]:
     children = _find_children(schema, value, definitions) if len(path) < _MAX_DEPTH else {}
-    for key, (inner, item) in children.items():
-        yield from _walk(inner, item, (*path, key), definitions)
-    if not children:
+    is_off = value is None or (value is _ABSENT and not isinstance(schema.get("default", {}), Mapping))
+    if is_off or not children:
         is_open = {"type": "string"}.items() <= _alternatives(schema)[-1].items()
         yield DescribedKey(
             name=".".join(path),
@@ -99,6 +100,9 @@ def _walk(schema: Schema, value: Any, path: config.Path, definitions: Schema) ->
             meaning=schema.get("description", ""),
             choices=tuple(_find_choices(schema)),
         )
+    for key, (inner, item) in children.items():
+        for found in _walk(inner, item, (*path, key), definitions):
+            yield replace(found, part_of=".".join(path)) if is_off else found
 
 
 def _find_children(schema: Schema, value: Any, definitions: Schema) -> dict[str, tuple[Schema, Any]]:
@@ -113,21 +117,31 @@ def _find_children(schema: Schema, value: Any, definitions: Schema) -> dict[str,
     mapping = next((each for each in choices if "object" in each.get("type", ())), {})
     if not written and mapping.get("required") == ["kind"]:
         return {}
-    fields = _find_fields(mapping, written, definitions)
+    mapping = _with_selected_case(mapping, written, definitions)
+    fields = {key: each for key, each in mapping.get("properties", {}).items() if "doNotSuggest" not in each}
     if value is _ABSENT and isinstance(schema.get("default"), Mapping):
         # The owner of a config may give it other defaults than those of its class.
         fields |= {key: fields[key] | {"default": item} for key, item in schema["default"].items() if fields}
-    others = mapping.get("additionalProperties") or {}
-    return {key: (fields.get(key, others), written.get(key, _ABSENT)) for key in fields | written}
+    fields |= {key: _find_other_field(mapping, key) for key in written if key not in fields}
+    return {key: (field, written.get(key, _ABSENT)) for key, field in fields.items()}
 
 
-def _find_fields(mapping: Schema, written: Mapping[str, Any], definitions: Schema) -> dict[str, Schema]:
-    """Return the keys of a mapping, with those that its ``entry`` or its ``kind`` selects."""
-    fields = dict(mapping.get("properties", {}))
+def _find_other_field(mapping: Schema, key: str) -> Schema:
+    """Return the schema of a written key that is no field: a name that the user chose, or a mistake."""
+    others = mapping.get("additionalProperties", {})
+    if others is False and "patternProperties" not in mapping:
+        near = config.nearest(key, mapping["properties"])
+        return {"description": f"Unknown key; {near}" if near else "Unknown key."}
+    return others or {}
+
+
+def _with_selected_case(mapping: Schema, written: Mapping[str, Any], definitions: Schema) -> Schema:
+    """Return the schema of a mapping, with the keys that its ``entry`` or its ``kind`` selects."""
     for (key, name), then in read_cases(mapping).items():
         if written.get(key) == name:
-            fields |= definitions.get(referred_name(then), then)["properties"]
-    return {key: field for key, field in fields.items() if not field.get("doNotSuggest")}
+            selected = definitions.get(referred_name(then), then)
+            return {**mapping, **selected, "properties": mapping["properties"] | selected["properties"]}
+    return mapping
 
 
 def _name_items(items: list[Any]) -> dict[str, Any]:

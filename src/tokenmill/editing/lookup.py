@@ -55,6 +55,7 @@ def look_up_part(name: str, part: str) -> KeyListing:
     keys = _select(all_keys, f"jobs.{part.removeprefix('jobs.')}" if job else part)
     if not keys:
         names = [key.name.removeprefix("jobs.").split(".") for key in all_keys]
+        names += [[path[0], *path[2:]] for path in names if path[1:2] == ["config"]]
         depth = part.removeprefix("jobs.").count(".") + 1 if job else 1
         known = {".".join(path[:depth]) for path in names if not job or path[0] == job_name}
         raise config.unknown("key" if job else "job or section", part, known, f"tokenmill fields {name}")

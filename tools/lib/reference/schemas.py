@@ -38,7 +38,7 @@ class RecipeFile:
     """The jobs by their names."""
     secrets: Mapping[str, str] = field(default_factory=dict)
     """Environment variable -> the file from which each task reads its value."""
-    benchmarks: BenchmarksConfig = field(default_factory=BenchmarksConfig)
+    benchmarks: BenchmarksConfig
     """Adds the jobs that score models on benchmarks."""
     budget: BudgetConfig | None = None
     """Time and hardware, from which the sizes of all jobs follow."""

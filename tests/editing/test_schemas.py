@@ -1,0 +1,135 @@
+"""The shipped schemas, read by the library jsonschema and compared with the loader."""
+
+import dataclasses
+import json
+import re
+from pathlib import Path
+from urllib.parse import unquote, urlparse
+
+import pytest
+from jsonschema import Draft7Validator
+from lib.reference.files import find_stale_files
+from lib.reference.typos import SHIPPED, misspell
+from typer.testing import CliRunner
+
+from tokenmill import config, recipes
+from tokenmill.cli import app
+from tokenmill.editing import schemas
+from tokenmill.errors import ConfigError
+from tokenmill.recipes.loading import _RecipeFile
+
+ROOT = Path(__file__).parents[2]
+VALIDATORS = {name: Draft7Validator(schemas.load_schema(name)) for name in schemas.SCHEMAS}
+PIPELINE = "entry: tokenmill.data.pipeline.run, inputs: {source: a}"
+TRAINER = "entry: tokenmill.training.trainer.run, layout: gang, inputs: {tokens: a, checkpoint: a}"
+
+
+def invoke(*words):
+    result = CliRunner().invoke(app, words)
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+def recipe_with(job):
+    other = f"{{{PIPELINE}, layout: array, resources: {{cpus: 2}}, config: {{blocks: [{{kind: ftfy}}]}}}}"
+    return config.parse_yaml(f"name: a\ninputs: {{a: null}}\njobs: {{b: {other}, c: {{{job}}}}}", "test")
+
+
+def test_the_generated_files_are_current():
+    assert list(find_stale_files(ROOT)) == [], "run tools/reference, and commit what it writes"
+
+
+def test_the_schema_has_the_sections_of_the_loader():
+    sections = {item.name for item in dataclasses.fields(_RecipeFile)}
+    assert set(schemas.load_schema("recipe")["properties"]) == sections, "see tools/lib/reference/schemas.py"
+
+
+@pytest.mark.parametrize("name", schemas.SCHEMAS)
+def test_the_command_prints_a_valid_schema(name):
+    Draft7Validator.check_schema(json.loads(invoke("schema", name), parse_constant=pytest.fail))
+    assert f"did you mean {name!r}" in CliRunner().invoke(app, ["schema", f"{name}s"]).stderr
+
+
+@pytest.mark.parametrize("file", SHIPPED)
+def test_a_shipped_file_passes(file):
+    errors = VALIDATORS[SHIPPED[file]].iter_errors(config.load_yaml(str(ROOT / file)).mapping)
+    assert [f"{error.json_path}: {error.message}" for error in errors] == []
+
+
+@pytest.mark.slow_except("configs/recipes/quickstart.yaml", "slurm/example_pyxis.yaml")
+@pytest.mark.parametrize("file", SHIPPED)
+def test_every_misspelt_key_fails(file):
+    typos = dict(misspell(config.load_yaml(str(ROOT / file)).mapping))
+    assert typos
+    assert [key for key, values in typos.items() if VALIDATORS[SHIPPED[file]].is_valid(values)] == []
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        PIPELINE + ", config: '${jobs.b.config}', layout: '${jobs.b.layout}'",
+        PIPELINE + ", config: {blocks: '${jobs.b.config.blocks}'}",
+        PIPELINE + ", resources: {cpus: '${jobs.b.resources.cpus}', gpus: '${jobs.b.resources.gpus:-0}'}",
+        PIPELINE + ", config: {blocks: [{kind: url, list_path: '${inputs.a}'}, {kind: sample, share: 1}]}",
+        TRAINER + ", config: {num_steps: 900, model: {rope_theta: auto}}",
+    ],
+)
+def test_schema_and_loader_both_take(job):
+    recipes.recipe_of_values(recipe_with(job), need_inputs=False)
+    VALIDATORS["recipe"].validate(recipe_with(job).mapping)
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        "entry: tokenmill.data.pipeline.rum",
+        "entry: tokenmill.alignment.dpo.run, config: {betta: 0.1}",
+        "entry: mine.run, resources: {cpu: 2}",
+        PIPELINE + ", layout: gangs",
+        PIPELINE + ", name: c",
+        PIPELINE + ", resources: {cpus: '2'}",
+        PIPELINE + ", resources: {cpus: 1.5}",
+        PIPELINE + ", config: {keep_structure: yes}",
+        PIPELINE + ", config: {seq_len: 8}",
+        PIPELINE + ", config: {blocks: [ftfy]}",
+        PIPELINE + ", config: {blocks: [{kind: ftfi}]}",
+        PIPELINE + ", config: {blocks: [{kind: ftfy, share: 0.5}]}",
+        PIPELINE + ", config: {blocks: [{kind: gopher_repetition, top_ngrams: [[2]]}]}",
+        TRAINER + ", config: {num_steps: 900, model_changes: {rope_teta: 1}}",
+    ],
+)
+def test_schema_and_loader_both_refuse(job):
+    with pytest.raises(ConfigError):
+        recipes.recipe_of_values(recipe_with(job), need_inputs=False)
+    assert not VALIDATORS["recipe"].is_valid(recipe_with(job).mapping)
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        "entry: mine.jobs.run, config: {anything: [1]}",
+        "entry: tokenmill.alignment.dpo.run, config: {beta: 0.1}",
+        PIPELINE + ", config: {blocks: [{kind: mine.Short, anything: 1}]}",
+        TRAINER + ", config: {losses: [{kind: mine.Loss, weight: 1}], schedule: {shape: {kind: mine.Decay}}}",
+        TRAINER + ", config: {num_steps: '20_000'}",
+    ],
+)
+def test_custom_code_old_names_and_numbers_as_an_editor_reads_them_pass(job):
+    VALIDATORS["recipe"].validate(recipe_with(job).mapping)
+
+
+def test_a_copy_names_the_schema_once_and_keeps_its_description(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    invoke("recipes", "sft", "--copy", "a.yaml")
+    Path("a.yaml").write_text(Path("a.yaml").read_text().replace("file://", "file:///colleague"))
+    about = json.loads(invoke("recipes", "a.yaml", "--copy", "b.yaml", "--json"))
+    assert about["summary"] == json.loads(invoke("recipes", "sft", "--json"))["summary"]
+    text = Path("b.yaml").read_text()
+    assert text.startswith(invoke("schema", "recipe", "--comment"))
+    [uri] = re.findall(r"\$schema=(\S+)", text)
+    assert Path(unquote(urlparse(uri).path)).read_text() == invoke("schema", "recipe")
+
+
+def test_a_schema_of_the_users_own_stays():
+    text = "# yaml-language-server: $schema=ours.json\nname: a\n"
+    assert schemas.with_schema_line(text, "recipe") == text
