@@ -1,6 +1,6 @@
 # A site describes a cluster for one group of users, never a job. Copy this file, name it after
 # your cluster, and delete what you do not need: every key has a default. `tokenmill site --probe NAME` writes a first
-# one (docs/your-cluster.md).
+# one (docs/your-cluster.md). `tokenmill schema site --comment` prints a first line with which editors check the keys.
 #
 #   tokenmill plan quickstart --run-dir /scratch/me/quickstart --executor slurm --site example ...
 

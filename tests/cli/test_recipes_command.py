@@ -107,7 +107,9 @@ def test_a_copy_has_the_same_jobs_and_identities_in_any_folder(
     assert os.listdir(copy.parent) == [copy.name]
     assert about["command"].startswith("tokenmill run 'new folder/mine.yaml' --")
     example = (f"tokenmill run {name} ", "tokenmill run 'new folder/mine.yaml' ")
-    assert copy.read_text("utf-8") == (FOLDER / f"{name}.yaml").read_text("utf-8").replace(*example)
+    schema_line, _, text = copy.read_text("utf-8").partition("\n")
+    assert schema_line.startswith("# yaml-language-server: $schema=file://")
+    assert text == (FOLDER / f"{name}.yaml").read_text("utf-8").replace(*example)
     jobs = {job["name"] for job in about["jobs"]}  # an input of a job's name would replace that job
     open_inputs = [
         item["name"] for item in about["inputs"] if not item["default"] and item["name"] not in jobs

@@ -115,7 +115,10 @@ assert not app(["schema", "recipe"], standalone_mode=False)
 
 SHELLS = {
     "bash": (["--norc"], """eval "$(tokenmill completion bash)"; PS1='rea''dy> '"""),
-    "zsh": (["-f"], """autoload compinit; compinit -Du; eval "$(tokenmill completion zsh)"; PS1='rea''dy> '"""),
+    "zsh": (
+        ["-f"],
+        """autoload compinit; compinit -Du; eval "$(tokenmill completion zsh)"; PS1='rea''dy> '""",
+    ),
     "fish": (["-N"], "tokenmill completion fish | source; function fish_prompt; echo 'rea''dy> '; end"),
 }
 
@@ -126,7 +129,13 @@ def terminal(request, folder):
     arguments, setup = SHELLS[request.param]
     path = os.pathsep.join([str(Path(sys.executable).parent), os.defpath])
     environment = {"PATH": path, "HOME": str(folder), "TERM": "dumb", "LC_ALL": "C.UTF-8"}
-    options = {"cwd": folder, "env": environment, "encoding": "utf-8", "dimensions": (24, 400), "timeout": 300}
+    options = {
+        "cwd": folder,
+        "env": environment,
+        "encoding": "utf-8",
+        "dimensions": (24, 400),
+        "timeout": 300,
+    }
     with pexpect.spawn(program, arguments, **options) as shell:
         shell.sendline(setup)
         shell.expect_exact("ready> ")

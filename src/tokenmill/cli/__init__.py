@@ -59,6 +59,8 @@ _GROUPS = {
     "Set up and maintain": {
         "site": "show the values of a SLURM site; --probe writes a first file",
         "doctor": "check the nodes, kernels and links of a new cluster",
+        "completion": "print the script for Tab completion in bash, zsh or fish",
+        "schema": "print the JSON schema of recipes or sites, for editors",
         "fetch": "copy a remote input into a folder, for nodes without internet",
         "nodes": "list the nodes that a run avoids; --exclude, --clear",
         "checkpoint": "save a checkpoint of a running training; --wait",

@@ -22,8 +22,8 @@ from tokenmill.editing.keys import DescribedKey
 from tokenmill.editing.lookup import SECTIONS, KeyListing, look_up_key, look_up_part, look_up_recipe
 from tokenmill.errors import ConfigError
 from tokenmill.executors.named_files import is_path
-from tokenmill.html.units import printable
 from tokenmill.executors.ports import ports_of
+from tokenmill.html.units import printable
 from tokenmill.operations.tables import print_table
 from tokenmill.training.optimization.class_options import SCHEDULED, is_optimizer, options_of
 from tokenmill.values import added, changed

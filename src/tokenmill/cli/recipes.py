@@ -110,7 +110,9 @@ def recipes(
 
 
 def _read_header(text: str) -> _Header:
-    lines = itertools.dropwhile(lambda line: line.strip() in ("", "---"), without_schema_line(text).splitlines())
+    lines = itertools.dropwhile(
+        lambda line: line.strip() in ("", "---"), without_schema_line(text).splitlines()
+    )
     comments = itertools.takewhile(lambda line: line.startswith("#"), lines)
     texts = [line.lstrip("#").removeprefix(" ").rstrip() for line in comments]
     first, *others = list(itertools.dropwhile(lambda line: not line, texts)) or [""]

@@ -16,6 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from tokenmill.recipes.keys.short import find_model_input
+
 from tokenmill import config, recipes, storage
 from tokenmill.api.saved_command import read_command
 from tokenmill.editing.keys import DescribedKey, list_recipe_keys
@@ -24,7 +26,6 @@ from tokenmill.editing.shells import CompletedWord
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.named_files import named_files
 from tokenmill.executors.run_state import read_run
-from tokenmill.recipes.short_keys import find_model_input
 
 __all__: list[str] = []
 
@@ -124,7 +125,9 @@ def _find_paths(typed: str) -> list[CompletedWord]:
     start = typed[len(folder) :]
     try:
         with os.scandir(_expand(folder) or ".") as entries:
-            found = [each for each in entries if each.name.startswith(start) and (start or each.name[0] != ".")]
+            found = [
+                each for each in entries if each.name.startswith(start) and (start or each.name[0] != ".")
+            ]
             names = [f"{each.name}/" if each.is_dir() else each.name for each in found]
     except OSError:  # no such folder, or not ours to read
         return []
@@ -186,7 +189,10 @@ def _find_overrides(typed: str, line: _Line) -> list[CompletedWord]:
 def _find_common_spellings(keys: dict[str, DescribedKey]) -> dict[str, DescribedKey]:
     """Return ``inputs.model`` and ``budget.minutes``, for a recipe that has them under other names."""
     inputs = [name.removeprefix("inputs.") for name in keys if name.startswith("inputs.")]
-    meant = {"inputs.model": f"inputs.{find_model_input(inputs)}", "budget.minutes": "jobs.size.config.minutes"}
+    meant = {
+        "inputs.model": f"inputs.{find_model_input(inputs)}",
+        "budget.minutes": "jobs.size.config.minutes",
+    }
     return {name: keys[full] for name, full in meant.items() if full in keys}
 
 

@@ -159,9 +159,13 @@ def _alternatives(schema: Schema) -> list[Schema]:
     """Return the members of a union that are worth naming: no references, and no deprecated names."""
     if "anyOf" not in schema:
         return [schema]
-    return [each for each in schema["anyOf"] if referred_name(each) != "reference" and "doNotSuggest" not in each]
+    return [
+        each for each in schema["anyOf"] if referred_name(each) != "reference" and "doNotSuggest" not in each
+    ]
 
 
 def _find_choices(schema: Schema) -> Iterator[str]:
     for each in _alternatives(schema):
-        yield from map(format_yaml, [True, False] if referred_name(each) == "boolean" else each.get("enum", ()))
+        yield from map(
+            format_yaml, [True, False] if referred_name(each) == "boolean" else each.get("enum", ())
+        )

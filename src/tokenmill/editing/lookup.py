@@ -103,7 +103,9 @@ def _read_recipe(name: str) -> dict[str, Any]:
     """Return the values of a recipe's file. Its jobs may be wrong, which is a reason to look them up."""
     values = config.load_yaml(recipes.find_recipe(name))
     jobs = values.mapping.get("jobs")
-    if not isinstance(jobs, dict) or not all(isinstance(job, dict) and "entry" in job for job in jobs.values()):
+    if not isinstance(jobs, dict) or not all(
+        isinstance(job, dict) and "entry" in job for job in jobs.values()
+    ):
         raise ConfigError("not a recipe", where=values.place.source, expected="jobs: {name: {entry: ...}}")
     inputs = values.mapping.get("inputs") or {}
     draft = write_new_defaults(RecipeDraft(jobs=jobs, inputs=inputs, place=values.place))

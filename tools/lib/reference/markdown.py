@@ -7,7 +7,9 @@ from collections.abc import Iterable, Sequence
 def format_text(text: str) -> str:
     """Return a docstring or a help text on one line, in which only code spans are markup."""
     parts = re.split(r"(`[^`]+`)", " ".join(text.replace("``", "`").split()))
-    return "".join(format_code(part[1:-1]) if index % 2 else _escape(part) for index, part in enumerate(parts))
+    return "".join(
+        format_code(part[1:-1]) if index % 2 else _escape(part) for index, part in enumerate(parts)
+    )
 
 
 def format_code(text: str) -> str:

@@ -21,13 +21,13 @@ from tokenmill.values import load_entry
 
 _LEGEND = "A key without a default must be given."
 _INTRODUCTIONS = {
-    "recipes.md": "# Recipe options\n\nThe keys of a recipe file. The `config` of a job has the options of its "
+    "recipes.md": "# Recipe options\n\nThe keys of a recipe. The `config` of a job has the options of its "
     "[entry](entries.md).\n`tokenmill fields RECIPE JOB` prints them with a recipe's values.",
     "sites.md": "# Site options\n\nThe keys of the file that describes [your cluster](../your-cluster.md).\n"
     "`tokenmill site NAME` prints the values of a site.",
-    "blocks.md": "# Block options\n\nThe items of `blocks` in a [data pipeline](../data.md), by their `kind`.\n"
+    "blocks.md": "# Block options\n\nThe items of `blocks` in a [pipeline](../data.md), by their `kind`.\n"
     f"`tokenmill fields KIND` prints the same. {_LEGEND}",
-    "entries.md": "# Entry options\n\nThe functions that a job can name as its `entry`, and the keys of their "
+    "entries.md": "# Entry options\n\nThe functions that a job names as its `entry`, and the keys of their "
     f"`config`.\n`tokenmill fields ENTRY` prints the same. {_LEGEND}",
 }
 _MAX_LINKS = 10
@@ -86,7 +86,9 @@ class _Pages:
 
     def format_link(self, name: str, page: str) -> str:
         section = self._sections[name]
-        return f"[{section.heading}]({'' if section.page == page else section.page}#{section.heading.lower()})"
+        return (
+            f"[{section.heading}]({'' if section.page == page else section.page}#{section.heading.lower()})"
+        )
 
     def format_sections(self, page: str) -> Iterator[str]:
         for name, section in self._sections.items():

@@ -124,7 +124,8 @@ def _complete_job(builder: SchemaBuilder, entries: Mapping[str, type[Any]]) -> N
         names[cls].append(name)
     job["required"] = ["entry"]
     job["allOf"] = [
-        build_case("entry", each, {"properties": {"config": builder.build(cls)}}) for cls, each in names.items()
+        build_case("entry", each, {"properties": {"config": builder.build(cls)}})
+        for cls, each in names.items()
     ]
 
 

@@ -80,6 +80,7 @@ def probed(tmp_path):
     path = str(tmp_path / "mine.yaml")
     assert CliRunner().invoke(app, ["site", "--probe", path]).exit_code == 0
     assert CliRunner().invoke(app, ["site", "--probe", path]).exit_code == 1
+    assert (tmp_path / "mine.yaml").read_text().splitlines()[0].endswith("/site.schema.json")
     return load_site(path)
 
 
