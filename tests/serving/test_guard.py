@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -86,6 +87,14 @@ def test_bodies_in_chunks(client: TestClient, monkeypatch: pytest.MonkeyPatch) -
 )
 def test_limits_of_a_body(client: TestClient, body: bytes, status: int) -> None:
     assert client.post(PATH, content=body, headers=JSON).status_code == status
+
+
+def test_structured_outputs_name_their_extra(client: TestClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "llguidance", None)
+    assert client.post(PATH, json=SHORT).status_code == 200
+    refused = client.post(PATH, json=SHORT | {"guided_regex": "a+"})
+    assert refused.status_code == 400
+    assert "pip install 'tokenmill[structured]'" in refused.text
 
 
 def test_grammars_that_are_too_complex(client: TestClient) -> None:

@@ -6,9 +6,8 @@ import os
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
-import torch
 import typer
 
 from tokenmill.api.options import AllowModulesOption, Output
@@ -16,18 +15,16 @@ from tokenmill.api.used_weights import print_origin
 from tokenmill.executors.inputs.weights_origin import find_origin
 from tokenmill.inference.api.sampling_defaults import SamplingDefaults
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import DTYPES, resolve_engine
-from tokenmill.inference.generation.batching import MAX_ROWS, Batcher, Draft, TextRequest
 from tokenmill.inference.generation.detokenise import stop_condition
 from tokenmill.inference.generation.sampling import Penalties, SamplingConfig
-from tokenmill.inference.loading import LoadedModel, load_model
-from tokenmill.inference.ranks.model_ranks import open_ranks
-from tokenmill.inference.speculative.drafts import load_draft
 from tokenmill.native.compiling import on_first_compile
-from tokenmill.parallel.collectives import World
-from tokenmill.parallel.devices import describe
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.prompts import Conversation, prompt_ids
+
+if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
+    from tokenmill.inference.generation.batching import Batcher, Draft, TextRequest
+    from tokenmill.inference.loading import LoadedModel
+    from tokenmill.parallel.collectives import World
 
 __all__: list[str] = []
 
@@ -84,19 +81,28 @@ class ModelLoadOptions:
     ] = False
     allow_modules: AllowModulesOption = None
 
-    def load_draft(self, model: LoadedModel) -> Draft | None:
+    def load_draft(self, model: "LoadedModel") -> "Draft | None":
         """The draft for a model, if there is one."""
+        from tokenmill.inference.speculative.drafts import load_draft
+
         if not self.draft and not self.typical_acceptance:
             return None
         return load_draft(self.draft, self.draft_tokens, model, is_typical=self.typical_acceptance)
 
-    def load(self, place: str) -> LoadedModel:
+    def load(self, place: str) -> "LoadedModel":
         """Load the whole model at ``place`` into this process and set the number of CPU threads."""
         return self._load_part(place, self._engine_config(), None)
 
     @contextlib.contextmanager
-    def open(self, place: str, output: Output, *, max_rows: int) -> Iterator[tuple[LoadedModel, Batcher]]:
+    def open(self, place: str, output: Output, *, max_rows: int) -> "Iterator[tuple[LoadedModel, Batcher]]":
         """Open a model and its batcher on ``tp`` ranks; print device, dtype and the weights' origin."""
+        import torch
+
+        from tokenmill.inference.engine import DTYPES
+        from tokenmill.inference.generation.batching import MAX_ROWS
+        from tokenmill.inference.ranks.model_ranks import open_ranks
+        from tokenmill.parallel.devices import describe
+
         config = self._engine_config()
         if not output.quiet:
             on_ranks = f", tp {self.tp}" if self.tp > 1 else ""
@@ -111,6 +117,8 @@ class ModelLoadOptions:
             yield ranks.model, batcher
 
     def _engine_config(self) -> EngineConfig:
+        from tokenmill.inference.engine import resolve_engine
+
         config = EngineConfig(
             device=self.device or "auto",
             dtype=self.dtype or "auto",
@@ -126,12 +134,16 @@ class ModelLoadOptions:
         return resolve_engine(config)
 
     def _load_rank(
-        self, place: str, config: EngineConfig, world: World | None
-    ) -> tuple[LoadedModel, Draft | None]:
+        self, place: str, config: EngineConfig, world: "World | None"
+    ) -> "tuple[LoadedModel, Draft | None]":
         model = self._load_part(place, config, world)
         return model, self.load_draft(model)
 
-    def _load_part(self, place: str, config: EngineConfig, world: World | None) -> LoadedModel:
+    def _load_part(self, place: str, config: EngineConfig, world: "World | None") -> "LoadedModel":
+        import torch
+
+        from tokenmill.inference.loading import load_model
+
         torch.set_num_threads(self.threads or max(len(os.sched_getaffinity(0)) // self.tp, 1))
         loaded = load_model(
             place, config, tokenizer=self.tokenizer, world=world, allow_modules=self.allow_modules or ()
@@ -140,11 +152,13 @@ class ModelLoadOptions:
             torch.set_num_threads(1)
         return loaded
 
-    def make_batcher(self, model: LoadedModel) -> Batcher:
+    def make_batcher(self, model: "LoadedModel") -> "Batcher":
         """Make a batcher for a model and its draft.
 
         Deprecated: use ``tokenmill.inference.generation.batching.Batcher``.
         """
+        from tokenmill.inference.generation.batching import Batcher
+
         draft = self.load_draft(model)
         with compile_notice():
             return Batcher(model.engine, draft=draft)
@@ -193,8 +207,10 @@ class TextOptions:
             seed=self.seed,
         )
 
-    def request(self, model: LoadedModel, name: str, prompt: str | Conversation | Chat) -> TextRequest:
+    def request(self, model: "LoadedModel", name: str, prompt: str | Conversation | Chat) -> "TextRequest":
         """The request for a prompt."""
+        from tokenmill.inference.generation.batching import TextRequest
+
         penalties = Penalties(repetition=self.repetition_penalty or 1.0)
         return TextRequest(
             name=name,

@@ -5,18 +5,20 @@ import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tokenmill.api.model import Model
 from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.conversation.screen import for_stdout, print_note
 from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.errors import InputError
-from tokenmill.inference.generation.batching import Batcher, SequenceState
 from tokenmill.tokens.prompts import Conversation
+
+if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
+    from tokenmill.api.model import Model
+    from tokenmill.inference.generation.batching import Batcher, SequenceState
 
 __all__ = ["ModelArgument"]
 
@@ -58,6 +60,8 @@ def generate(
     output: Output,
 ) -> None:
     """Continue or answer prompts with a model."""
+    from tokenmill.api.model import Model
+
     inputs: list[str | Conversation] = list(prompts or _read_prompts(file))
     if chat:
         inputs = [_message(prompt) if isinstance(prompt, str) else prompt for prompt in inputs]
@@ -71,8 +75,8 @@ def generate(
 
 
 def _print_answers(
-    inputs: Sequence[str | Conversation], model: Model, text_options: TextOptions, output: Output
-) -> list[SequenceState]:
+    inputs: Sequence[str | Conversation], model: "Model", text_options: TextOptions, output: Output
+) -> "list[SequenceState]":
     """Generate and print, and return the finished sequences; a single answer is streamed."""
     sequences = [model.submit(prompt, text_options, str(index)) for index, prompt in enumerate(inputs)]
     if len(inputs) == 1 and not (output.json or output.quiet):
@@ -91,7 +95,7 @@ def _print_answers(
     return sequences
 
 
-def _print_truncated(sequences: Sequence[SequenceState], context_tokens: int) -> None:
+def _print_truncated(sequences: "Sequence[SequenceState]", context_tokens: int) -> None:
     """Name the answers that the model has not ended, by the limit that ended them."""
     by_cause: dict[str, list[str]] = {}
     for number, sequence in enumerate(sequences, start=1):
@@ -116,7 +120,7 @@ def _describe_sampling(options: TextOptions) -> str:
     return f"sampled with seed {options.seed}; for another sample: --seed {options.seed + 1}"
 
 
-def _print_accepted(batcher: Batcher, options: ModelLoadOptions) -> None:
+def _print_accepted(batcher: "Batcher", options: ModelLoadOptions) -> None:
     """Print the draft's accepted tokens per step, if there is a draft."""
     if options.draft and batcher.num_steps:
         accepted = batcher.num_guessed / batcher.num_steps
