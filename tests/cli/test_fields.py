@@ -117,6 +117,7 @@ def test_setting_every_key_to_its_shown_value_changes_no_config(name: str) -> No
     [
         ("own-model", "jobs.size.config.minutes", "jobs.train.config.seed"),
         ("own-model train.schedule", "jobs.train.config.schedule.warmup_steps", "jobs.train.config.seed"),
+        ("own-model learning_rate", "jobs.train.config.schedule.peak_learning_rate", "inputs.items"),
         ("chat-model budget", "budget.gpus", "inputs.documents"),
         ("train", "jobs.train.config.schedule.peak_learning_rate", "jobs.train.sized"),
         ("jobs.train.config", "jobs.train.config.seq_len", "jobs.train.resources.gpus"),
@@ -131,6 +132,7 @@ def test_recipes_jobs_and_sections_by_name(words: str, shown: str, left_out: str
 
 def test_a_misspelt_recipe_job_or_key_is_answered_with_the_right_one() -> None:
     assert "did you mean 'own-model'" in invoke("own-modl").stderr
+    assert "budget" not in invoke("own-model", "trian").stderr
     assert "did you mean 'train'" in invoke("own-model", "trian").stderr
     assert "did you mean 'train.schedule'" in invoke("own-model", "train.shedule").stderr
 

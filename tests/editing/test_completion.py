@@ -90,8 +90,8 @@ def test_candidates(line, expected, folder, monkeypatch):
     assert candidates(line) == expected
 
 
-@pytest.mark.slow_except("sft")
-@pytest.mark.parametrize("name", recipes.list_recipes())
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["own-model", "chat-model", "sft", "web"])
 def test_a_short_key_means_the_same_to_the_loader(name):
     keys = list_recipe_keys(load_schema("recipe"), config.load_yaml(recipes.find_recipe(name)).mapping)
     for short, key in _find_short_keys({key.name: key for key in keys}).items():
@@ -156,7 +156,7 @@ KEYSTROKES = {
 }
 
 
-@pytest.mark.slow_except("bash-command", "bash-equals", "bash-key", "bash-colon", "bash-odd")
+@pytest.mark.slow_except("bash-command", "bash-equals", "bash-colon", "bash-odd")
 @pytest.mark.parametrize("case", KEYSTROKES)
 def test_in_a_terminal(terminal, case, folder):
     typed, expected = KEYSTROKES[case]

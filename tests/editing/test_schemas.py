@@ -95,7 +95,6 @@ def test_schema_and_loader_both_take(job):
         PIPELINE + ", config: {blocks: [{kind: ftfi}]}",
         PIPELINE + ", config: {blocks: [{kind: ftfy, share: 0.5}]}",
         PIPELINE + ", config: {blocks: [{kind: gopher_repetition, top_ngrams: [[2]]}]}",
-        TRAINER + ", config: {num_steps: 900, model_changes: {rope_teta: 1}}",
     ],
 )
 def test_schema_and_loader_both_refuse(job):
@@ -116,6 +115,12 @@ def test_schema_and_loader_both_refuse(job):
 )
 def test_custom_code_old_names_and_numbers_as_an_editor_reads_them_pass(job):
     VALIDATORS["recipe"].validate(recipe_with(job).mapping)
+
+
+def test_changes_of_a_model_are_checked_although_their_class_takes_any_key():
+    for key, is_valid in (("rope_theta", True), ("rope_teta", False)):
+        values = recipe_with(f"{TRAINER}, config: {{model_changes: {{{key}: 1}}}}")
+        assert VALIDATORS["recipe"].is_valid(values.mapping) is is_valid
 
 
 def test_a_copy_names_the_schema_once_and_keeps_its_description(tmp_path, monkeypatch):

@@ -4,6 +4,7 @@ import ast
 import dataclasses
 import inspect
 import re
+import shlex
 import textwrap
 import typing
 from collections.abc import Callable
@@ -16,10 +17,9 @@ from tokenmill.cli.command import Output, command
 from tokenmill.config import load_entry, nearest
 from tokenmill.custom import import_custom
 from tokenmill.data.filters.custom import find_class
-from tokenmill.data.pipeline import BLOCKS, BlockConfig
 from tokenmill.editing.docstrings import read_declarations, summarize
 from tokenmill.editing.keys import DescribedKey
-from tokenmill.editing.lookup import SECTIONS, KeyListing, look_up_key, look_up_part, look_up_recipe
+from tokenmill.editing.lookup import SECTIONS, KeyListing, list_block_kinds, look_up_key, look_up_part, look_up_recipe
 from tokenmill.errors import ConfigError
 from tokenmill.executors.named_files import is_path
 from tokenmill.executors.ports import ports_of
@@ -46,16 +46,16 @@ def fields(
     job: Annotated[
         str,
         typer.Argument(
-            metavar="[JOB]", help="A job or a section of the recipe NAME, or a part such as train.schedule."
+            metavar="[JOB]", help="A job of the recipe NAME, a part such as train.schedule, or a word to find in its keys."
         ),
     ] = "",
     *,
     output: Output,
 ) -> None:
     """Show the options of a recipe's job, a block or a class, with defaults; without NAME list the blocks."""
-    kinds = {_kind(cls): cls for cls in typing.get_args(BlockConfig)}
+    kinds = list_block_kinds()
     if not name:
-        blocks = {kind: _summary(BLOCKS[cls]) for kind, cls in sorted(kinds.items())}
+        blocks = {kind: _summary(block) for kind, (_, block) in sorted(_load_blocks().items())}
         output.show(
             blocks, lambda: print_table(["block", "what it does"], [*blocks.items()]), "\n".join(blocks)
         )
@@ -94,32 +94,40 @@ def _print_keys(listing: KeyListing) -> None:
         print("\n" + textwrap.fill(printable(note), 100, break_on_hyphens=False, break_long_words=False))
 
 
-def _show_class(name: str, kinds: dict[str, type[Any]], output: Output) -> None:
+def _show_class(name: str, kinds: list[str], output: Output) -> None:
     """Show the fields of a block, a class or the config of an entry."""
     ports = ""
+    block = None
     if "." in name and name.rpartition(".")[2][0:1].isupper():  # a class; entries are functions
         cls = _find_class(name)
     elif "." in name:
         function, cls = load_entry(name, "tokenmill fields")
         ports = _describe_ports(function, cls)
     elif name in kinds:
-        cls = kinds[name]
+        cls, block = _load_blocks()[name]
     else:
         near = nearest(name, [*kinds, *recipes.list_recipes(), *SECTIONS])
         raise ConfigError(
             f"unknown kind of block, recipe, job or section {name!r}",
             where="tokenmill fields",
             expected=f"a name that `tokenmill fields` or `tokenmill recipes` lists, or {', '.join(SECTIONS)}",
-            fix=near or "name a recipe and its job, such as: tokenmill fields own-model train",
+            fix=near or "search the keys of a recipe: " + shlex.join(["tokenmill", "fields", "RECIPE", name]),
         )
     options = list(_arguments(cls) if is_optimizer(cls) else _fields(cls))
     successor = moved.current_name(name)
     deprecation = f"\n  Deprecated: use {successor}." if successor != name else ""
     output.show(
         options,
-        lambda: _print(f"{name}: {_summary(BLOCKS.get(cls, cls))}{deprecation}{ports}", options),
+        lambda: _print(f"{name}: {_summary(block or cls)}{deprecation}{ports}", options),
         "\n".join(one["name"] for one in options),
     )
+
+
+def _load_blocks() -> dict[str, tuple[type[Any], Any]]:
+    """Return the config class and the class of each block, by its kind."""
+    from tokenmill.data.pipeline import BLOCKS, BlockConfig  # deferred: it needs the extra ``data``
+
+    return {_kind(cls): (cls, BLOCKS[cls]) for cls in typing.get_args(BlockConfig)}
 
 
 def _find_class(name: str) -> type[Any]:

@@ -153,7 +153,9 @@ def _find_jobs(line: _Line) -> list[str]:
 
 def _read_recipe(line: _Line) -> dict[str, Any]:
     """Return the values of the recipe that a line is about, with the overrides that it has so far."""
-    name = line.command if line.command in ("doctor", "evaluate", "serve") else _first_argument(line)
+    if line.command == "evaluate":  # it makes its own recipe, of this section alone
+        return {"benchmarks": {}}
+    name = line.command if line.command in ("doctor", "serve") else _first_argument(line)
     if not name or line.command == "sync":
         return {}
     saved = read_command(name) if line.command == "resume" else None

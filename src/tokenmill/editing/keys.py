@@ -44,8 +44,8 @@ def list_keys(schema: Schema, written: Mapping[str, Any]) -> list[DescribedKey]:
 
 def list_recipe_keys(schema: Schema, recipe: Mapping[str, Any]) -> list[DescribedKey]:
     """Return the keys of a recipe, without the sections that ``--set`` cannot add to it."""
-    absent = tuple(f"{section}." for section in ("benchmarks", "budget") if section not in recipe)
-    return [key for key in list_keys(schema, recipe) if not key.name.startswith(absent)]
+    absent = {"benchmarks", "budget"} - recipe.keys()
+    return [key for key in list_keys(schema, recipe) if key.name.partition(".")[0] not in absent]
 
 
 def describe_type(schema: Schema) -> str:

@@ -30,6 +30,11 @@ class KeyListing:
     notes: Sequence[str] = ()
 
 
+def list_block_kinds() -> list[str]:
+    """Return the kinds of the shipped blocks, without importing them."""
+    return [kind for _, kind in read_cases(_block_schema(load_schema("recipe")))]
+
+
 def look_up_recipe(name: str) -> KeyListing:
     """Return the inputs of a recipe, its budget, and the options that its file sets."""
     recipe = _read_recipe(name)
@@ -40,7 +45,7 @@ def look_up_recipe(name: str) -> KeyListing:
 
 
 def look_up_part(name: str, part: str) -> KeyListing:
-    """Return the keys of a job or a section of a recipe; a dotted ``part`` selects some of them.
+    """Return the keys of a recipe below a job, a section or a dotted key; else those with this word.
 
     Raises:
         ConfigError: the recipe is wrong, or has no such part.
@@ -53,6 +58,7 @@ def look_up_part(name: str, part: str) -> KeyListing:
         _add_custom_classes(schema, job, f"{name}: jobs.{job_name}")
     all_keys = list_recipe_keys(schema, recipe)
     keys = _select(all_keys, f"jobs.{part.removeprefix('jobs.')}" if job else part)
+    keys = keys or [key for key in all_keys if part in key.name]
     if not keys:
         names = [key.name.removeprefix("jobs.").split(".") for key in all_keys]
         names += [[path[0], *path[2:]] for path in names if path[1:2] == ["config"]]
@@ -60,7 +66,8 @@ def look_up_part(name: str, part: str) -> KeyListing:
         known = {".".join(path[:depth]) for path in names if not job or path[0] == job_name}
         raise config.unknown("key" if job else "job or section", part, known, f"tokenmill fields {name}")
     notes = [f"Change one with `tokenmill run {shlex.quote(name)} --set KEY=VALUE`."]
-    if job and ("budget" in recipe or "size" in job.get("inputs", ())):
+    shown = [each for each in recipe["jobs"] if any(key.name.startswith(f"jobs.{each}.") for key in keys)]
+    if any("budget" in recipe or "size" in (recipe["jobs"][each].get("inputs") or ()) for each in shown):
         notes.append("This recipe chooses sizes, steps and learning rates in place of their defaults.")
     title = f"{name}, job {job_name}: {job['entry']}" if job else f"{name}: {part}"
     return KeyListing(title=title, keys=keys, notes=notes)
@@ -128,6 +135,11 @@ def _select(keys: Sequence[DescribedKey], prefix: str) -> list[DescribedKey]:
     return []
 
 
+def _block_schema(recipe: Schema) -> Schema:
+    block: Schema = recipe["definitions"]["PipelineConfig"]["properties"]["blocks"]["items"]
+    return block
+
+
 def _add_custom_classes(schema: Schema, job: Mapping[str, Any], where: str) -> None:
     """Import the user's own entry or blocks of a job, and add their options to the schema."""
     definitions = schema["definitions"]
@@ -138,7 +150,7 @@ def _add_custom_classes(schema: Schema, job: Mapping[str, Any], where: str) -> N
         definitions["Job"]["allOf"].append(build_case("entry", [entry], {"properties": {"config": options}}))
         return
     blocks = job["config"].get("blocks") if isinstance(job.get("config"), Mapping) else None
-    cases = definitions["PipelineConfig"]["properties"]["blocks"]["items"]["allOf"]
+    cases = _block_schema(schema)["allOf"]
     for block in blocks if isinstance(blocks, list) else ():
         kind = str(block.get("kind")) if isinstance(block, Mapping) else ""
         if "." in kind and not kind.startswith("${"):

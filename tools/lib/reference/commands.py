@@ -33,10 +33,10 @@ _SOURCES: dict[str, str | list[str]] = {
     "simulate": "scenario",
     "executor": list(_EXECUTORS),
     "controller": list(KINDS),
-    "prompts": [],
 }
 """The completion of a parameter, by its name or by that of its command and its own."""
-_NO_PATH = re.compile(r"N|NAMES?|TEXT|JSON|MODULE|KEY=VALUE")
+_PATH = re.compile(r"file|folder|path|model|tokenizer|shard$|source|draft|include|definitions", re.IGNORECASE)
+"""Matches the name or the placeholder of a parameter that takes a path."""
 
 
 def build_command_table() -> dict[str, Any]:
@@ -93,7 +93,7 @@ def _find_source(command: str, parameter: Any) -> str | list[str] | None:
     metavar = parameter.metavar or ""
     if re.fullmatch(r"[a-z0-9]+(\|[a-z0-9]+)+", metavar):
         return metavar.split("|")
-    is_path = parameter.type.name in ("text", "str", "path") and not _NO_PATH.fullmatch(metavar)
+    is_path = parameter.type.name in ("text", "str", "path") and _PATH.search(f"{metavar} {parameter.name}")
     return "path" if is_path else list(getattr(parameter.type, "choices", ()))
 
 
