@@ -19,7 +19,14 @@ from tokenmill.custom import import_custom
 from tokenmill.data.filters.custom import find_class
 from tokenmill.editing.docstrings import read_declarations, summarize
 from tokenmill.editing.keys import DescribedKey
-from tokenmill.editing.lookup import SECTIONS, KeyListing, list_block_kinds, look_up_key, look_up_part, look_up_recipe
+from tokenmill.editing.lookup import (
+    SECTIONS,
+    KeyListing,
+    list_block_kinds,
+    look_up_key,
+    look_up_part,
+    look_up_recipe,
+)
 from tokenmill.errors import ConfigError
 from tokenmill.executors.named_files import is_path
 from tokenmill.executors.ports import ports_of
@@ -46,7 +53,8 @@ def fields(
     job: Annotated[
         str,
         typer.Argument(
-            metavar="[JOB]", help="A job of the recipe NAME, a part such as train.schedule, or a word to find in its keys."
+            metavar="[JOB]",
+            help="A job of the recipe NAME, a part such as train.schedule, or a word to find in its keys.",
         ),
     ] = "",
     *,

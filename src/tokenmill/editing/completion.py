@@ -16,8 +16,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tokenmill.recipes.keys.short import find_model_input
-
 from tokenmill import config, recipes, storage
 from tokenmill.api.saved_command import read_command
 from tokenmill.editing.keys import DescribedKey, list_recipe_keys
@@ -26,6 +24,7 @@ from tokenmill.editing.shells import CompletedWord
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.named_files import named_files
 from tokenmill.executors.run_state import read_run
+from tokenmill.recipes.keys.short import find_model_input
 
 __all__: list[str] = []
 
