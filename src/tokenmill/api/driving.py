@@ -90,7 +90,7 @@ class RecipeRun:
     overrides: tuple[str, ...] = ()
     """The ``--set`` arguments that it was loaded with."""
     command: SavedCommand | None = None
-    """What ``resume --set`` will add to."""
+    """The command to which ``resume --set`` will add."""
     keeps_code: bool = False
     """On SLURM, continue with the run's frozen code."""
     retry_failed: bool = False
