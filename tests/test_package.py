@@ -18,6 +18,7 @@ from packaging.utils import canonicalize_name
 
 from tokenmill.cli import COMMANDS
 from tokenmill.commit import find_commit
+from tokenmill.values import missing_package
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 PACKAGE = ROOT / "src/tokenmill"
@@ -63,6 +64,11 @@ def test_without_extras_every_help_works_and_errors_name_an_extra(tmp_path):
     for line, text in printed.items():
         expected = "Usage:" if line.endswith("--help") else r"pip install 'tokenmill\[(serve|train)\]'"
         assert re.search(expected, text), line
+
+
+@pytest.mark.parametrize(("module", "extra"), [("sklearn.cluster", "data"), ("starlette", "serve")])
+def test_a_module_with_another_name_than_its_package_has_its_extra(module, extra):
+    assert f"tokenmill[{extra}]" in str(missing_package(module, "a job"))
 
 
 def test_all_has_every_extra_but_three():

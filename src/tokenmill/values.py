@@ -485,6 +485,9 @@ def _recorded_fields(value: Any, former_defaults: bool) -> Iterator[tuple[str, A
 
 # Entries
 
+_PROVIDERS = {"lxml": "trafilatura", "pydantic": "fastapi", "sklearn": "scikit_learn", "starlette": "fastapi"}
+"""Module -> the requirement that installs it, where their names differ."""
+
 
 def missing_package(package: str, entry: str) -> MissingExtraError:
     """Make the error for a package that is not installed, naming the extra that has it."""
@@ -494,9 +497,10 @@ def missing_package(package: str, entry: str) -> MissingExtraError:
         requirements = importlib.metadata.requires("tokenmill") or []
     except importlib.metadata.PackageNotFoundError:  # tokenmill is on the path without being installed
         requirements = []
+    module = package.partition(".")[0].lower()
     for requirement in requirements:
         match = re.match(r"([\w.-]+).*extra == ['\"](\w+)['\"]", requirement)
-        if match and match[1].replace("-", "_").lower() == package.split(".", maxsplit=1)[0].lower():
+        if match and match[1].replace("-", "_").lower() == _PROVIDERS.get(module, module):
             return MissingExtraError.of(package, match[2], entry)
     return MissingExtraError(
         f"the package {package} is not installed", where=entry, fix=f"pip install {package}"
