@@ -29,7 +29,7 @@ from tokenmill.tokens.chat.messages import Chat
 CODE = "  for a in b:\n\n\tprint(a)"
 LONG = "word " * 1100 + "why?"
 UP, LEFT, CTRL_C, CTRL_D, CTRL_R = "\x1b[A", "\x1b[D", "\x03", "\x04", "\x12"
-PROMPT = r"\x1b\[0m>"
+PROMPT = "> "
 
 
 def pasted(text):

@@ -38,7 +38,8 @@ def open_editor(*, keeps_history: bool) -> Iterator[Callable[[], str]]:
     history = _PrivateHistory() if keeps_history else InMemoryHistory()
     with create_app_session(output=output), _holding_keys(output):
         editor = PromptSession[str](
-            "> ",
+            # A space without a colour is drawn by moving the cursor, and expect scripts wait for "> ".
+            [("bold ansidefault", "> ")],
             multiline=True,
             prompt_continuation=lambda _width, _line, is_wrapped: "" if is_wrapped else ". ",
             history=history,
