@@ -25,7 +25,8 @@ def test_the_examples_print_what_the_page_shows(
 
 
 def test_every_dotted_name_imports() -> None:
-    names = set(re.findall(r"\btokenmill(?:\.\w+)+", PAGE))
+    deprecated = (Path(__file__).parents[1] / "docs/deprecated.md").read_text("utf-8")
+    names = set(re.findall(r"\btokenmill(?:\.\w+)+", PAGE + deprecated))
     assert len(names) > 15
     for name in names:
         pkgutil.resolve_name(name)

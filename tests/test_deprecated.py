@@ -1,4 +1,4 @@
-"""The table of deprecated names in docs/api.md agrees with the marks in the source."""
+"""The table of deprecated names in docs/deprecated.md agrees with the marks in the source."""
 
 import ast
 import pkgutil
@@ -13,10 +13,10 @@ from tokenmill import cli, moved
 
 ROOT = Path(__file__).parents[1]
 MARK = "Deprecated: use "
-SECTION = (ROOT / "docs/api.md").read_text("utf-8").partition("\n## Deprecated\n")[2]
+PAGE = (ROOT / "docs/deprecated.md").read_text("utf-8")
 ROWS = [
     (re.findall(r"`(tokenmill[\w.]+)`", names), successor)
-    for names, successor in re.findall(r"(?m)^\| (.*`.*) \| (.*) \|$", SECTION)
+    for names, successor in re.findall(r"(?m)^\| (.*`.*) \| (.*) \|$", PAGE)
 ]
 
 
@@ -78,4 +78,4 @@ def test_the_table_has_every_option_whose_help_is_marked() -> None:
             f"{name} {one.opts[0]}" for one in command.params if MARK in (getattr(one, "help", "") or "")
         ]
     assert len(commands) > 20
-    assert sorted(marked) == sorted(re.findall(r"(?m)^\| `(tokenmill [\w -]+)`", SECTION))
+    assert sorted(marked) == sorted(re.findall(r"(?m)^\| `(tokenmill [\w -]+)`", PAGE))

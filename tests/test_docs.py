@@ -159,6 +159,8 @@ def test_commands_are_understood(line: str) -> None:
     given = parsed(words)
     recipe, overrides = given.get("recipe"), given.get("overrides") or ()
     overrides = [*overrides, *recipes.overrides_of_options(given.get("sweep") or ())]
+    if words[0] == "resume" and (ROOT / f"configs/recipes/{Path(words[1]).name}.yaml").exists():
+        recipe = Path(words[1]).name  # a run folder is named after its recipe by default
     if recipe and recipe != "RECIPE":
         assert recipes.load_recipe(recipe, overrides, need_inputs=False).jobs
     if scenario := given.get("simulate"):
@@ -258,7 +260,7 @@ def test_links_lead_somewhere() -> None:
                 continue
             name, _, part = target.partition("#")
             path = ((ROOT / page).parent / name).resolve() if name else ROOT / page
-            if path.suffix in (".png", ".ipynb") and path.exists():
+            if path.suffix in (".png", ".svg", ".ipynb") and path.exists():
                 continue
             headings = (
                 re.findall(r"^#+ (.*)$", path.read_text("utf-8"), re.MULTILINE) if path.exists() else []
@@ -271,7 +273,7 @@ def test_links_lead_somewhere() -> None:
 def test_extras_are_those_of_the_package() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = set(project["optional-dependencies"])
-    assert [name for name in sorted(extras) if f"`{name}`" not in PAGES["docs/contributing.md"]] == []
+    assert [name for name in sorted(extras) if f"`{name}`" not in PAGES["docs/install.md"]] == []
     named = {
         name
         for text in PAGES.values()

@@ -41,4 +41,4 @@ def test_every_block_and_recipe_is_named() -> None:
 
 
 def test_the_readme_is_one_screen() -> None:
-    assert len(README.split()) <= 1000
+    assert len(README.split()) <= 800
