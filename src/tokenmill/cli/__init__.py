@@ -22,7 +22,9 @@ from typing import Any
 import typer
 from typer.core import TyperGroup
 
+from tokenmill.api.stream_encoding import adapt_streams
 from tokenmill.cli.command import app, show_errors
+from tokenmill.environment import use_utf8
 from tokenmill.values import missing_package
 
 __all__ = ["COMMANDS", "app", "main"]
@@ -59,6 +61,8 @@ _GROUPS = {
     "Set up and maintain": {
         "site": "show the values of a SLURM site; --probe writes a first file",
         "doctor": "check the nodes, kernels and links of a new cluster",
+        "completion": "print the script for Tab completion in bash, zsh or fish",
+        "schema": "print the JSON schema of recipes or sites, for editors",
         "fetch": "copy a remote input into a folder, for nodes without internet",
         "nodes": "list the nodes that a run avoids; --exclude, --clear",
         "checkpoint": "save a checkpoint of a running training; --wait",
@@ -161,6 +165,8 @@ app.info.cls = _LazyGroup
 
 def main() -> None:
     """Entry point of the command line."""
+    use_utf8()
+    adapt_streams()
     set_threshold(100_000)  # imports create many objects and no garbage
     atexit.register(freeze)  # skips the collection at exit
     app(prog_name="tokenmill")

@@ -13,8 +13,11 @@ import typer
 
 import tokenmill
 from tokenmill.api.options import ControllerOption, DetachOption, Output, SetOption
+from tokenmill.api.stream_encoding import escape_symbols
+from tokenmill.commit import find_commit
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.inputs.cache import cached_listings
+from tokenmill.values import missing_package
 
 __all__ = [
     "ControllerOption",
@@ -59,8 +62,13 @@ def command(function: Callable[..., None], group: typer.Typer = app) -> Callable
     def wrapper(**values: Any) -> None:
         for key, cls in groups.items():
             values[key] = cls(**{item.name: values.pop(item.name) for item in fields(cls)})
+        if values["output"].json or values["output"].quiet:
+            escape_symbols()
         with show_errors(values["output"].debug), cached_listings():
-            function(**values)
+            try:
+                function(**values)
+            except ModuleNotFoundError as error:  # commands import late what needs an extra
+                raise missing_package(error.name or "", "this command") from error
 
     wrapper.__name__, wrapper.__doc__ = function.__name__, function.__doc__
     wrapper.__annotations__ = {item.name: item.annotation for item in flat}
@@ -124,7 +132,7 @@ def choose_run_dir(recipe: str, run_dir: str | None) -> str:
 
 def _print_version(wanted: bool) -> None:
     if wanted:
-        print(f"tokenmill {tokenmill.__version__}")
+        print(f"tokenmill {tokenmill.__version__} (commit {find_commit() or 'unknown'})")
         raise typer.Exit
 
 
