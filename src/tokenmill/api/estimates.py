@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Annotated, Any
@@ -10,6 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import config, recipes, storage
+from tokenmill.api.options import print_warning
 from tokenmill.checkpoint_index import list_steps
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.graph import Node, lay_out, source_of
@@ -90,7 +90,13 @@ def estimate_jobs(
 
 
 def fit_recipe(
-    recipe: Recipe, name: str, run_dir: str, hardware: str = "", overrides: Sequence[str] = ()
+    recipe: Recipe,
+    name: str,
+    run_dir: str,
+    hardware: str = "",
+    overrides: Sequence[str] = (),
+    *,
+    warn: Callable[[str], None] = print_warning,
 ) -> tuple[Recipe, dict[str, JobEstimate]]:
     """Return the recipe with the host memory that its jobs with GPUs need, and their quick estimates.
 
@@ -106,6 +112,7 @@ def fit_recipe(
         run_dir: jobs that are complete there are left out.
         hardware: as in ``estimate_jobs``.
         overrides: those of the recipe; a request that one of them sets is kept, even if it is the default.
+        warn: takes each warning, in place of stderr.
 
     Raises:
         ConfigError: vocabulary, tokenizer or model of a job do not fit its inputs.
@@ -113,7 +120,7 @@ def fit_recipe(
     nodes = lay_out(recipe, storage.absolute(run_dir))
     complete = _complete(nodes)
     begun = replace(recipe, jobs=tuple(node.job for node in nodes.values()))
-    refused = _check_jobs(begun, nodes, complete, has_file=bool(name))
+    refused = _check_jobs(begun, nodes, complete, warn, has_file=bool(name))
     if any(job.resources.mean_gpus for job in recipe.jobs):
         recipe = replace(recipe, hardware=_find_named_hardware(recipe, hardware, run_dir))
         begun = replace(begun, hardware=recipe.hardware)
@@ -130,7 +137,9 @@ def fit_recipe(
         key: size for each in found.values() for key, size in each.host_bytes.items() if key not in complete
     }
     jobs = (
-        _with_memory(job, needs.get(job.name, 0), is_open=_is_memory_open(job, recipe, written, overrides))
+        _with_memory(
+            job, needs.get(job.name, 0), warn, is_open=_is_memory_open(job, recipe, written, overrides)
+        )
         for job in recipe.jobs
     )
     return replace(recipe, jobs=tuple(jobs)), found | refused
@@ -150,14 +159,19 @@ def _written(nodes: Mapping[str, Node], complete: Collection[str]) -> dict[str, 
 
 
 def _check_jobs(
-    recipe: Recipe, nodes: Mapping[str, Node], complete: Collection[str], *, has_file: bool
+    recipe: Recipe,
+    nodes: Mapping[str, Node],
+    complete: Collection[str],
+    warn: Callable[[str], None],
+    *,
+    has_file: bool,
 ) -> dict[str, JobEstimate]:
     """Check the jobs that are not complete, and return an estimate for each that does not fit its ranks."""
     origins = _origins(recipe, _written(nodes, complete))
     for job in recipe.jobs:  # first, since the other checks of any job may need the layers
         if job.name not in complete:
             for warning in check_stored_layers(recipe, job, origins[job.name], has_file=has_file):
-                print(f"{job.name}: {warning}", file=sys.stderr)
+                warn(f"{job.name}: {warning}")
     refused: dict[str, JobEstimate] = {}
     for job in recipe.jobs:
         function, cls = config.load_entry(job.entry)
@@ -175,7 +189,7 @@ def _check_jobs(
             function, config.build(cls, job.config, job.name), request, nodes[job.name]
         )
         for warning in findings.warnings:
-            print(f"{job.name}: {warning}", file=sys.stderr)
+            warn(f"{job.name}: {warning}")
         if error := findings.refusal:
             problem = problem_text(error)
             refused[job.name] = JobEstimate(
@@ -239,7 +253,7 @@ def _sets_memory(override: str, job: str) -> bool:
     return value is not None
 
 
-def _with_memory(job: Job, num_bytes: int, *, is_open: bool) -> Job:
+def _with_memory(job: Job, num_bytes: int, warn: Callable[[str], None], *, is_open: bool) -> Job:
     """Raise a job's memory request to ``num_bytes`` if it was left open; see ``fit_recipe``."""
     own = job.resources
     needed = -(-num_bytes // 10**9) * 10**9  # rounded up to whole gigabytes
@@ -249,7 +263,7 @@ def _with_memory(job: Job, num_bytes: int, *, is_open: bool) -> Job:
         return replace(job, resources=replace(own, memory_bytes=needed))
     field = "parts.0.memory_bytes" if own.parts else "memory_bytes"
     key = f"jobs.{job.name}.resources.{field}"
-    print(f"{job.name}: a task may need more memory of the host: --set {key}={needed:_}", file=sys.stderr)
+    warn(f"{job.name}: a task may need more memory of the host: --set {key}={needed:_}")
     return job
 
 

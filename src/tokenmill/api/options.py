@@ -74,6 +74,11 @@ def output_of_function(*, quiet: bool) -> Output:
     return _NoOutput(quiet=True) if quiet else Output()
 
 
+def print_warning(text: str) -> None:
+    """Print a line on stderr."""
+    print(text, file=sys.stderr)
+
+
 def is_main_thread() -> bool:
     """Return whether this thread may set signal handlers, and replace the streams of the process."""
     return threading.current_thread() is threading.main_thread()

@@ -1,10 +1,12 @@
 """The plan of a run as ``plan`` and ``run --dry-run`` show it."""
 
-import sys
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+import contextlib
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from tokenmill import recipes, storage
 from tokenmill.api.changes import changed_jobs
 from tokenmill.api.estimates import (
     check_estimates,
@@ -13,18 +15,22 @@ from tokenmill.api.estimates import (
     plain_estimates,
     print_estimates,
 )
-from tokenmill.api.options import Output
+from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import site_of
 from tokenmill.api.tracking import with_tracking
 from tokenmill.api.used_weights import print_commits
+from tokenmill.errors import MissingExtraError
 from tokenmill.executors.backends.capabilities import DescribesQueue
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.inputs.task_limit import describe_reading_times, describe_task_limits
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
+from tokenmill.executors.planning.estimate import problem_text
 from tokenmill.executors.planning.shortages import describe_memory_shortages
 from tokenmill.html import units
 from tokenmill.operations.planning.budget import print_budget
+from tokenmill.operations.planning.summary import summarize_plan
+from tokenmill.operations.planning.summary_text import format_summary
 from tokenmill.operations.tables import print_plan
 from tokenmill.recipes.upgrades import load_for_run
 
@@ -43,29 +49,86 @@ class RunPlan:
     """Request of the first launches: tasks times cores times time limit."""
     cost: float
     """Price of that request at the site."""
+    summary: Mapping[str, Any] = field(default_factory=dict, repr=False)
+    """Expected time, disk and cost, and what would stop the run: ``PlanSummary`` as plain values."""
+
+
+@dataclass(kw_only=True)
+class PlanView:
+    """How much of a plan is shown, and the warnings that loading it has given."""
+
+    has_details: bool = True
+    """Whether tables and scripts follow the summary. If not, warnings appear only in the summary."""
+    warnings: list[str] = field(default_factory=list)
+
+    def warn(self, text: str) -> None:
+        """Keep a warning for the summary; with details, also print it at once."""
+        self.warnings.append(text)
+        if self.has_details:
+            print_warning(text)
+
+    def take_warnings(self) -> list[str]:
+        """Return each kept warning once, and forget them."""
+        taken = list(dict.fromkeys(self.warnings))
+        self.warnings.clear()
+        return taken
+
+    @contextlib.contextmanager
+    def keeping_log(self) -> Iterator[None]:
+        """Keep the warnings that are logged too; those that no summary has taken are printed at the end."""
+
+        def keep(record: logging.LogRecord) -> bool:
+            if record.levelno != logging.WARNING:
+                return True
+            self.warnings.append(record.getMessage())
+            return self.has_details
+
+        logs = [logging.getLogger(name) for name in ("tokenmill.driver", "tokenmill.slurm")]
+        for log in logs:
+            log.addFilter(keep)
+        try:
+            yield
+        finally:
+            for log in logs:
+                log.removeFilter(keep)
+            for text in () if self.has_details else self.take_warnings():
+                print_warning(text)
 
 
 def load_for_plan(
-    recipe: str, run_dir: str, overrides: Sequence[str], hardware: str, output: Output
+    recipe: str,
+    run_dir: str,
+    overrides: Sequence[str],
+    hardware: str,
+    output: Output,
+    view: PlanView | None = None,
 ) -> Recipe:
-    """Load a recipe and check it as a run would; print how it differs from the one in the run folder."""
+    """Load a recipe and check it as a run would; warn of how it differs from the one in the run folder."""
+    view = view or PlanView()
     loaded, recipe = load_for_run(recipe, overrides, run_dir)
     for sentence in changed_jobs(loaded, run_dir):
-        print(sentence, file=sys.stderr)
-    loaded, _ = fit_recipe(loaded, recipe, run_dir, hardware, overrides)
-    print_commits(loaded, run_dir, output)
+        view.warn(sentence)
+    loaded, _ = fit_recipe(loaded, recipe, run_dir, hardware, overrides, warn=view.warn)
+    if view.has_details:
+        print_commits(loaded, run_dir, output)
     return loaded
 
 
 def show_plan(
-    output: Output, recipe: Recipe, run_dir: str, executor: Executor, hardware: str = ""
+    output: Output,
+    recipe: Recipe,
+    run_dir: str,
+    executor: Executor,
+    hardware: str = "",
+    view: PlanView | None = None,
 ) -> RunPlan:
-    """Show and return jobs, shards, core-hours, cost and training estimates.
+    """Show and return the summary, and jobs, shards, core-hours, cost and training estimates.
 
     Raises:
         ConfigError: a job cannot run with its parallel layout.
     """
-    with_tracking(recipe, site_of(executor), run_dir)  # for its checks
+    view = view or PlanView()
+    with_tracking(recipe, site_of(executor), run_dir, view.warn)  # for its checks
     previews = preview_recipe(recipe, run_dir, executor)
     skipped = {preview.name for preview in previews if preview.state == "complete"}
     predicted = estimate_jobs(recipe, hardware, skipped, run_dir)
@@ -73,29 +136,33 @@ def show_plan(
     site = site_of(executor)
     cost = hours * site.core_hour_cost + sum(preview.gpu_hours for preview in previews) * site.gpu_hour_cost
     limits = executor.limits() if isinstance(executor, DescribesQueue) else []
-    limits += describe_task_limits(recipe) + describe_reading_times(recipe, previews)
+    slowdowns = describe_task_limits(recipe) + describe_reading_times(recipe, previews)
     sizes = {preview.name: preview.size for preview in previews if preview.name not in skipped}
-    limits += describe_memory_shortages(recipe, sizes, executor)
+    shortages = describe_memory_shortages(recipe, sizes, executor)
+    limits += slowdowns + shortages
+    summary = summarize_plan(recipe, previews, predicted, executor, storage.absolute(run_dir))
+    stops = (
+        *summary.stops,
+        *_check_packages(recipe, executor),
+        *(each.removeprefix("warning: ") for each in shortages),
+    )
+    summary = replace(summary, stops=stops, warnings=(*summary.warnings, *view.take_warnings(), *slowdowns))
     jobs = [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
     value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": jobs}
     value |= {"typical_core_hours": _typical_hours(previews), "outlooks": plain_estimates(predicted)}
     value |= {"budget": asdict(recipe.budget)} if recipe.budget else {}
     value |= {"sweep": asdict(recipe.sweep)} if recipe.sweep else {}
-    priced = f", {cost:.2f} in cost" if cost else ""
-    lines = [
-        *limits,
-        f"the first launches ask for {hours:.2f} core-hours{priced}: tasks times time limit",
-    ]
-    if typical := value["typical_core_hours"]:
-        priced = f", {units.price(typical * site.core_hour_cost)} in cost" if site.core_hour_cost else ""
-        lines.append(
-            f"at typical rates the data jobs need about {units.hours(typical)} core-hours{priced}, "
-            "in as many launches as it takes; `tokenmill plan --pilot` measures yours"
-        )
+    value["summary"] = asdict(summary)
     quiet = "\n".join(f"{preview.name} {preview.state}" for preview in previews)
 
     def show() -> None:
-        print_plan(previews, "\n".join([*lines, "nothing was written or submitted"]))
+        lines, cut = format_summary(summary, recipe, has_details=view.has_details)
+        print("\n".join(lines))
+        if not view.has_details:
+            return
+        print("\n".join(["", *cut, ""]) if cut else "")
+        totals = _describe_totals(hours, cost, value["typical_core_hours"], site.core_hour_cost)
+        print_plan(previews, "\n".join([*limits, *totals, "nothing was written or submitted"]))
         print_estimates(predicted)
         if recipe.sweep:
             print(f"\n{recipe.sweep.describe([job.name for job in recipe.jobs])}")
@@ -105,7 +172,31 @@ def show_plan(
     output.show(value, show, quiet)
     check_estimates(predicted)
     by_name = {preview.name: preview for preview in previews}
-    return RunPlan(jobs=by_name, estimates=value["outlooks"], core_hours=hours, cost=cost)
+    return RunPlan(
+        jobs=by_name, estimates=value["outlooks"], core_hours=hours, cost=cost, summary=value["summary"]
+    )
+
+
+def _check_packages(recipe: Recipe, executor: Executor) -> list[str]:
+    """Return the refusal that a run here would meet for a missing package; a cluster has its own."""
+    try:
+        if not executor.queues:
+            recipes.check_packages(recipe)
+    except MissingExtraError as error:
+        return [problem_text(error)]
+    return []
+
+
+def _describe_totals(hours: float, cost: float, typical: float, core_hour_cost: float) -> list[str]:
+    priced = f", {cost:.2f} in cost" if cost else ""
+    lines = [f"the first launches ask for {hours:.2f} core-hours{priced}: tasks times time limit"]
+    if typical:
+        priced = f", {units.price(typical * core_hour_cost)} in cost" if core_hour_cost else ""
+        lines.append(
+            f"at typical rates the data jobs need about {units.hours(typical)} core-hours{priced}, "
+            "in as many launches as it takes; `tokenmill plan --pilot` measures yours"
+        )
+    return lines
 
 
 def _typical_hours(previews: Sequence[JobPreview]) -> float:

@@ -1,9 +1,11 @@
 """The trackers of a run, from its recipe and its site, and their checks before the queue."""
 
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 
 from tokenmill import storage
+from tokenmill.api.options import print_warning
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.planning.tracking import TrackingConfig
@@ -16,7 +18,9 @@ __all__: list[str] = []
 _TRACKED_ENTRIES = ("tokenmill.training.", "tokenmill.alignment.", "tokenmill.evaluation.")
 
 
-def with_tracking(recipe: Recipe, site: Site, run_dir: str) -> Recipe:
+def with_tracking(
+    recipe: Recipe, site: Site, run_dir: str, warn: Callable[[str], None] = print_warning
+) -> Recipe:
     """Return the recipe with those values of the site's ``tracking`` that it does not set itself.
 
     Raises:
@@ -35,10 +39,7 @@ def with_tracking(recipe: Recipe, site: Site, run_dir: str) -> Recipe:
         if kind != "mlflow" or "MLFLOW_TRACKING_URI" not in (*site.variables, *site.secrets, *recipe.secrets):
             check_destination(kind, options, run_dir)
         if site.container or site.python not in ("", sys.executable):
-            print(
-                f"note: the tracker {kind} needs its package in the Python of the site's workers",
-                file=sys.stderr,
-            )
+            warn(f"note: the tracker {kind} needs its package in the Python of the site's workers")
         else:
             check_package(kind)
     return replace(recipe, tracking=values)

@@ -1,6 +1,10 @@
 """``tokenmill plan``."""
 
+import sys
 from dataclasses import dataclass
+from typing import Annotated
+
+import typer
 
 from tokenmill import recipes
 from tokenmill.api.estimates import (
@@ -12,7 +16,7 @@ from tokenmill.api.estimates import (
     quiet_estimates,
 )
 from tokenmill.api.placement import PlacementOptions, make_executor
-from tokenmill.api.plan_view import load_for_plan, show_plan
+from tokenmill.api.plan_view import PlanView, load_for_plan, show_plan
 from tokenmill.cli.command import Output, RecipeArgument, RunOption, SetOption, SweepOption, command
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.errors import ConfigError
@@ -26,6 +30,12 @@ class PlanOptions(EstimateOptions):
     """Options of ``plan`` for what it predicts."""
 
     sweep: SweepOption = None
+    details: Annotated[
+        bool,
+        typer.Option(
+            "--details", help="Show tables and scripts after the summary; the default into a pipe or file."
+        ),
+    ] = False
 
 
 @command
@@ -39,7 +49,7 @@ def plan(
     placement: PlacementOptions,
     output: Output,
 ) -> None:
-    """Show jobs, shards, scripts, core-hours and training estimates; only --pilot runs anything."""
+    """Show a run's time, disk and cost, and what would stop it; only --pilot runs anything."""
     overrides = [*(overrides or ()), *recipes.overrides_of_options(foresight.sweep or ())]
     has_pilot = rehearsal.pilot or rehearsal.pilot_share > 0
     if has_pilot and foresight.only_layouts:
@@ -55,10 +65,15 @@ def plan(
         )
         check_estimates(predicted)
         return
-    loaded = load_for_plan(recipe, run_dir, overrides, foresight.hardware, output)
-    if not has_pilot:
-        show_plan(output, loaded, run_dir, make_executor(placement, only_look=True), foresight.hardware)
-        return
+    is_brief = sys.stdout.isatty() and not (foresight.details or has_pilot or output.json or output.quiet)
+    view = PlanView(has_details=not is_brief)
+    with view.keeping_log():
+        loaded = load_for_plan(recipe, run_dir, overrides, foresight.hardware, output, view)
+        if not has_pilot:
+            show_plan(
+                output, loaded, run_dir, make_executor(placement, only_look=True), foresight.hardware, view
+            )
+            return
     download_models(loaded, run_dir)
     from tokenmill.cli.pilot import run_pilot, show_prediction  # deferred: it imports the whole driver
 

@@ -29,7 +29,7 @@ from tokenmill.native import optional
 from tokenmill.native.cache import is_stored, own_folders
 from tokenmill.native.compiling import start_child
 
-__all__ = ["compile_ahead"]
+__all__ = ["compile_ahead", "needs_compiling"]
 
 SIGNATURES = Path(__file__).with_name("signatures.txt")
 _MAX_CHILDREN = 8
@@ -46,14 +46,12 @@ def compile_ahead(recipe: object, *, is_here: bool = True, wait: bool = False) -
         is_here: whether tasks run on this machine; if not, they compile what they need themselves.
         wait: return only when all are compiled.
     """
-    names = set(_texts(recipe))
-    kernels = [signature.partition("(")[0] for signature in signatures(names)]
-    if not kernels or is_stored(kernels):  # an exact check would need to import Numba
+    if not needs_compiling(recipe):
         return
     if not is_here:
         print("kernels are compiled by the first tasks, which takes some minutes once", file=sys.stderr)
         return
-    command = [sys.executable, "-m", __name__, *sorted(names & sections().keys())]
+    command = [sys.executable, "-m", __name__, *sorted(set(_texts(recipe)) & sections().keys())]
     # a new session, so that Ctrl-C reaches only this process, which then terminates the child
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
     atexit.register(process.terminate)
@@ -61,6 +59,12 @@ def compile_ahead(recipe: object, *, is_here: bool = True, wait: bool = False) -
         _relay(process)
         return
     threading.Thread(target=_relay, args=[process], name="compile-ahead", daemon=True).start()
+
+
+def needs_compiling(recipe: object) -> bool:
+    """Return whether some kernels of a recipe, given as for ``compile_ahead``, are not on disk."""
+    kernels = [signature.partition("(")[0] for signature in signatures(set(_texts(recipe)))]
+    return bool(kernels) and not is_stored(kernels)  # an exact check would need to import Numba
 
 
 def _texts(value: object) -> Iterator[str]:

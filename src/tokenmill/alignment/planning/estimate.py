@@ -4,6 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill.alignment.configs import ModelOptions, TuningConfig
+from tokenmill.alignment.planning.duration import estimate_duration
 from tokenmill.alignment.planning.fit import Fit, choose, gib, refusal, setup_of
 from tokenmill.alignment.planning.memory import Setup, host_bytes, import_bytes, layout_of, num_learning
 from tokenmill.alignment.planning.origins import importer_of, max_tokens_at, sizes_at
@@ -12,7 +13,12 @@ from tokenmill.executors.planning.estimate import EstimateRequest, EstimateTable
 from tokenmill.training.checkpointing.checkpointer import SavePolicy
 from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.planning.calibration import measure_hardware
-from tokenmill.training.planning.checkpoint_disk import CheckpointPlan, checkpoint_bytes, with_checkpoints
+from tokenmill.training.planning.checkpoint_disk import (
+    CheckpointPlan,
+    checkpoint_bytes,
+    weight_bytes,
+    with_checkpoints,
+)
 from tokenmill.training.planning.fitting import usable_bytes
 from tokenmill.training.planning.spec import MEASURED
 from tokenmill.training.planning.speed import speed_of
@@ -37,7 +43,9 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
     asked = setup_of(config, sizes, max_tokens=max_tokens, world_size=world_size, is_gpu=is_gpu)
     if hardware.name == MEASURED:
         hardware = measure_hardware(hardware, asked.dtype, config.num_threads, is_gpu=is_gpu)
-    estimate = _estimate_setup(asked, replace(request, hardware=hardware), key)
+    request = replace(request, hardware=hardware)
+    estimate = _estimate_setup(asked, request, key)
+    estimate = replace(estimate, duration=estimate_duration(config, asked, request), hardware=hardware.name)
     if not (isinstance(config, TuningConfig) and estimate.tables):
         return estimate
     num_moments = entry_of(asked.optimizer).max_moments
@@ -47,7 +55,11 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
         every_steps=config.checkpoint_every_steps,
         every_seconds=config.checkpoint_every_seconds,
     )
-    return with_checkpoints(estimate, plan)
+    is_whole = config.lora is None or config.lora.merge
+    written = weight_bytes(
+        sizes["checkpoint"].num_parameters if is_whole else num_learning(asked), asked.dtype
+    )
+    return with_checkpoints(replace(estimate, model_bytes=written, disk_bytes=written), plan)
 
 
 def _estimate_setup(asked: Setup, request: EstimateRequest, max_tokens_key: str) -> JobEstimate:

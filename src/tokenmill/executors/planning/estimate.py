@@ -8,7 +8,7 @@ def run(config: TrainerConfig, task: Task) -> None: ...
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.job import Job
@@ -20,6 +20,7 @@ from tokenmill.values import build, load_entry
 __all__ = [
     "Checker",
     "Continuation",
+    "Duration",
     "EstimateRequest",
     "EstimateTable",
     "Estimator",
@@ -124,6 +125,18 @@ class EstimateTable:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Duration:
+    """Estimated wall time of a job."""
+
+    seconds: float
+    basis: Literal["budget", "measured", "hardware", "typical", "workload"] = "typical"
+    """Its source: a budget, a speed measured in the run, a hardware description, a device's typical speed,
+    or the entry's workload."""
+    num_threads: int = 1
+    """CPU threads that each task keeps busy."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class JobEstimate:
     """Estimated needs of a job."""
 
@@ -141,6 +154,14 @@ class JobEstimate:
     """One line about options that were chosen."""
     host_bytes: Mapping[str, int] = field(default_factory=dict)
     """Job -> host memory that a task needs, of this job and of those that prepare its inputs."""
+    duration: Duration | None = None
+    """None if it is unknown."""
+    disk_bytes: int = 0
+    """Most bytes in the job's folder at one time; 0: unknown."""
+    model_bytes: int = 0
+    """Bytes of the weights that it writes; 0: none, or unknown."""
+    hardware: str = ""
+    """Name of the hardware description that it assumes."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,5 +1,7 @@
 """Predictions of a whole run, as users see them.
 
+needs        time and disk of each job, without running anything
+summary      their totals and what would stop the run; summary_text makes its lines
 pilot        runs a recipe on a sample of its input, and measures every job
 prediction   scales the pilot's measurements to the whole input
 budget       shows the planned time of each stage beside the time that it took

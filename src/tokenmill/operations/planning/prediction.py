@@ -18,7 +18,15 @@ from tokenmill.executors.quota.intermediates import releases, with_release
 from tokenmill.html import units
 from tokenmill.operations.planning.pilot import Measurement
 
-__all__ = ["JobPrediction", "Prediction", "Range", "disk_warnings", "duplicate_warnings", "predict"]
+__all__ = [
+    "JobPrediction",
+    "Prediction",
+    "Range",
+    "disk_warnings",
+    "duplicate_warnings",
+    "predict",
+    "stat_file_system",
+]
 
 _MIN_YIELD_ERROR = 0.1
 """Smallest relative error of bytes written: a sample's spread hides that small files compress worse."""
@@ -310,12 +318,19 @@ def duplicate_warnings(found: Prediction) -> list[str]:
     ]
 
 
+def stat_file_system(run_url: str) -> os.statvfs_result | None:
+    """Return the state of the file system of a run folder, which need not exist; None for an object store."""
+    if not storage.is_local(run_url):
+        return None
+    path = Path(storage.local_path(run_url))
+    return os.statvfs(next(folder for folder in (path, *path.parents) if folder.exists()))
+
+
 def disk_warnings(run_url: str, found: Prediction) -> list[str]:
     """Return warnings if the run's file system has too few free bytes or inodes; quotas are not checked."""
-    if not storage.is_local(run_url):
+    facts = stat_file_system(run_url)
+    if facts is None:
         return []
-    path = Path(storage.local_path(run_url))
-    facts = os.statvfs(next(folder for folder in (path, *path.parents) if folder.exists()))
     free = facts.f_bavail * facts.f_frsize
     needed = found.stored_bytes.high
     peak = found.peak_bytes.high

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, replace
 from tokenmill.executors.planning.estimate import EstimateTable, JobEstimate
 from tokenmill.html import units
 
-__all__ = ["CheckpointPlan", "checkpoint_bytes", "with_checkpoints"]
+__all__ = ["CheckpointPlan", "checkpoint_bytes", "weight_bytes", "with_checkpoints"]
 
 _ITEM_BYTES = {"bfloat16": 2, "float32": 4, "float64": 8}
 
@@ -52,6 +52,11 @@ def checkpoint_bytes(num_parameters: int, dtype: str, *, num_moments: int = 2) -
     return num_parameters * (own + num_moments * wide + (wide if own < wide else 0))
 
 
+def weight_bytes(num_parameters: int, dtype: str) -> int:
+    """Return the bytes of parameters alone."""
+    return num_parameters * _ITEM_BYTES[dtype]
+
+
 def with_checkpoints(estimate: JobEstimate, plan: CheckpointPlan) -> JobEstimate:
     """Return an estimate with the table and the values of its checkpoints."""
     seconds = plan.interval_seconds
@@ -66,4 +71,9 @@ def with_checkpoints(estimate: JobEstimate, plan: CheckpointPlan) -> JobEstimate
     values = asdict(plan) | {"peak_bytes": plan.peak_bytes, "interval_seconds": seconds}
     # The last table stays last, since the message of a problem refers to it.
     tables = (*estimate.tables[:-1], table, *estimate.tables[-1:])
-    return replace(estimate, tables=tables, values={**estimate.values, "checkpoints": values})
+    return replace(
+        estimate,
+        tables=tables,
+        values={**estimate.values, "checkpoints": values},
+        disk_bytes=estimate.disk_bytes + plan.peak_bytes,
+    )

@@ -19,7 +19,13 @@ from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning import sizing
-from tokenmill.training.planning.checkpoint_disk import CheckpointPlan, checkpoint_bytes, with_checkpoints
+from tokenmill.training.planning.checkpoint_disk import (
+    CheckpointPlan,
+    checkpoint_bytes,
+    weight_bytes,
+    with_checkpoints,
+)
+from tokenmill.training.planning.duration import estimate_duration
 from tokenmill.training.planning.fitting import fitted, usable_bytes
 from tokenmill.training.planning.layout_search import (
     LayoutChange,
@@ -73,6 +79,8 @@ def estimate_training(
     spec = replace(spec, notes=(*spec.notes, *notes, *assumed), first_step=min(first_step, spec.num_steps))
     estimate = estimate_spec(spec, request)
     estimate = replace(estimate, values={**estimate.values, **chosen})
+    if run := estimate.values.get("run"):
+        estimate = replace(estimate, duration=estimate_duration(spec, request, run["tokens"], run["seconds"]))
     if isinstance(config, TrainerConfig):
         step_seconds = estimate.values.get("asked", {}).get("step_seconds")
         estimate = with_checkpoints(estimate, _checkpoint_plan(config, spec, step_seconds))
@@ -162,6 +170,8 @@ class _Estimator:
             values=values,
             problem=problem_text(error) if error else self._memory_problem(asked, changes, proposals),
             is_certain=error is not None,
+            model_bytes=weight_bytes(self._spec.model.num_parameters, self._spec.dtype),
+            hardware=self._hardware.name,
         )
 
     def _batch_stages(self) -> list[TrainingLayout]:

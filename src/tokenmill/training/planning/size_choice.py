@@ -26,8 +26,20 @@ from tokenmill.training.scaling.rules import (
 )
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__ = ["ExpectedTraining", "choose", "expected_training", "guess_flops", "stored_size", "write_size"]
+__all__ = [
+    "MEASURED_SPEED",
+    "ExpectedTraining",
+    "choose",
+    "expected_training",
+    "guess_flops",
+    "max_threads",
+    "stored_size",
+    "typical_flops",
+    "write_size",
+]
 
+MEASURED_SPEED = "tokens a second, as measured here"
+"""A key among the facts in ``size.json``."""
 _RULES_VERSION = 2
 _CORE_FLOPS = 4e10
 """First guess of the FLOP/s of a CPU core."""
@@ -122,9 +134,7 @@ def choose(config: SizingConfig, task: Task) -> None:
     share = flops_of(choice.config) / budget.flops
     if choice.speed:
         seconds = flops_of(choice.config) / choice.flops_per_second
-        facts[f"tokens a second, as {'predicted' if config.gpu_hours else 'measured here'}"] = round(
-            choice.speed
-        )
+        facts["tokens a second, as predicted" if config.gpu_hours else MEASURED_SPEED] = round(choice.speed)
         facts["minutes that the training should take"] = round(seconds / 60, 1)
         share = seconds / _seconds(config)
     write_size(task, choice.config, facts)
@@ -166,9 +176,13 @@ def guess_flops(config: SizingConfig) -> float:
     if config.gpu_hours:
         return config.gpu_hours * 3600 * _GPU_SHARE * _peak_flops(config)
     is_gpu = config.device == "cuda" or (config.device == "auto" and bool(visible_gpus()))
-    return (
-        _seconds(config) * config.num_ranks * (_GPU_FLOPS if is_gpu else _CORE_FLOPS * _max_threads(config))
-    )
+    return _seconds(config) * config.num_ranks * (_GPU_FLOPS if is_gpu else _CORE_FLOPS * max_threads(config))
+
+
+def typical_flops(hardware: Hardware, dtype: str, num_threads: int, *, is_gpu: bool) -> float:
+    """Guess the FLOP/s of a rank, to a factor of two or three; 0 for a GPU whose peak is unknown."""
+    of_peak = _GPU_SHARE * hardware.peak_flops.get(dtype, 0.0)
+    return of_peak if is_gpu or of_peak else _CORE_FLOPS * num_threads
 
 
 def _hardware(config: SizingConfig) -> Hardware:
@@ -193,7 +207,8 @@ def _seconds(config: SizingConfig) -> float:
     return config.gpu_hours * 3600 / config.num_ranks if config.gpu_hours else config.minutes * 60
 
 
-def _max_threads(config: SizingConfig) -> int:
+def max_threads(config: SizingConfig) -> int:
+    """Return the most CPU threads that a rank may get."""
     return config.num_threads or max(1, len(os.sched_getaffinity(0)) // config.num_ranks)
 
 
@@ -294,7 +309,7 @@ def _fastest(config: SizingConfig, task: Task, training: TrainerConfig) -> _Choi
     from tokenmill.parallel.gpu_check import choose_task_device
 
     device = choose_task_device(config.device, task)
-    most = 1 if device.type == "cuda" else _max_threads(config)
+    most = 1 if device.type == "cuda" else max_threads(config)
     counts = {most, max(1, most // 2), max(1, most // 4), min(most, 4)}  # small matmuls cannot use many cores
     training = replace(training, device="cuda" if device.type == "cuda" else config.device)
     choices = [_measured(config, task, replace(training, num_threads=count)) for count in sorted(counts)]

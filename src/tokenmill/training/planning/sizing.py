@@ -20,7 +20,13 @@ from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.models.continued import is_model_pin
 from tokenmill.tokens.origins import shards_at
-from tokenmill.training.planning.size_choice import choose, expected_training, guess_flops, stored_size
+from tokenmill.training.planning.size_choice import (
+    ExpectedTraining,
+    choose,
+    expected_training,
+    guess_flops,
+    stored_size,
+)
 from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.scaling.rules import vocab_size_for
 from tokenmill.training.trainer_config import SIZE_INPUT, SIZED_SECTIONS, TrainerConfig
@@ -29,6 +35,7 @@ from tokenmill.values import Place, build, plain
 __all__ = [
     "INPUT",
     "contests_defaults",
+    "expected_at",
     "planned",
     "run",
     "run_vocabulary",
@@ -136,14 +143,19 @@ def planned(
     sizing = origin.build_options() if origin.role.name == "size" else None
     if not isinstance(sizing, SizingConfig):
         return None
-    if has_gpus and sizing.device == "auto":
-        sizing = replace(sizing, device="cuda")
-    known = next((each.size for each in shards_at(origin.inputs.get("tokens"), max_read=1)), 0)
-    expected = expected_training(sizing, known or vocab_size_for(guess_flops(sizing))).config
+    expected = expected_at(origin, sizing, has_gpus=has_gpus).config
     text = f"{sizing.expected_tokens:,} tokens of text" if sizing.expected_tokens else "text for one epoch"
     speed = f"a typical speed, which the job {origin.job} measures"
     notes = (text, speed) if sizing.dial == "minutes" else (text,)
     return _with_size(config, stored_size(expected, {}), num_ranks, origin.job), notes
+
+
+def expected_at(origin: InputOrigin, sizing: SizingConfig, *, has_gpus: bool) -> ExpectedTraining:
+    """Return the training that a sizing job with these options is expected to choose."""
+    if has_gpus and sizing.device == "auto":
+        sizing = replace(sizing, device="cuda")
+    known = next((each.size for each in shards_at(origin.inputs.get("tokens"), max_read=1)), 0)
+    return expected_training(sizing, known or vocab_size_for(guess_flops(sizing)))
 
 
 def with_chosen(config: TrainerConfig, chosen: Mapping[str, Any], num_ranks: int) -> TrainerConfig:

@@ -1,12 +1,14 @@
 """Estimates the tokens of documents that are not tokenized yet from the size of their files."""
 
+from collections.abc import Sequence
+
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.planning.estimate import InputOrigin
 
-__all__ = ["estimate_tokens"]
+__all__ = ["BYTES_PER_TOKEN", "estimate_file_tokens", "estimate_tokens"]
 
-_BYTES_PER_TOKEN = 4.0  # usual for English text and a published model's tokenizer
+BYTES_PER_TOKEN = 4.0  # usual for English text and a published model's tokenizer
 _PACKED_BYTES_PER_TOKEN = 1.5  # text compresses to a little over a third
 _COMPRESSIONS = ("gz", "zst", "bz2", "xz")
 _TEXT_FORMATS = ("jsonl", "ndjson", "json", "csv", "tsv", "txt", "md", "rst", "arrow", "parquet")
@@ -20,7 +22,11 @@ def estimate_tokens(origin: InputOrigin | None) -> int:
     if origin is None or origin.role.name != "tokens":
         return 0
     documents = origin.inputs.get(origin.option("documents_input", "documents"))
-    urls = list(documents.files().values()) if documents else []
+    return estimate_file_tokens(list(documents.files().values()) if documents else [])
+
+
+def estimate_file_tokens(urls: Sequence[str]) -> int:
+    """Return roughly how many tokens some files of text hold; 0: unknown."""
     count = min(len(urls), _MAX_LOCAL_FILES if all(map(storage.is_local, urls)) else _MAX_REMOTE_FILES)
     sample = [urls[index * len(urls) // count] for index in range(count)]
     ratios = {url: _bytes_per_token(url) for url in sample}
@@ -43,4 +49,4 @@ def _bytes_per_token(url: str) -> float:
         extension = stem.rpartition(".")[2]
     if extension not in _TEXT_FORMATS:
         return 0.0
-    return _PACKED_BYTES_PER_TOKEN if is_compressed or extension == "parquet" else _BYTES_PER_TOKEN
+    return _PACKED_BYTES_PER_TOKEN if is_compressed or extension == "parquet" else BYTES_PER_TOKEN

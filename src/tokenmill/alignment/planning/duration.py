@@ -1,0 +1,62 @@
+"""The wall time of a job on stored answers, from the size of the files with its rows."""
+
+from tokenmill import storage
+from tokenmill.alignment.configs import ModelOptions, OfflineConfig, TuningConfig
+from tokenmill.alignment.planning.memory import Setup
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.planning.estimate import Duration, EstimateRequest, InputOrigin
+from tokenmill.training.planning.size_choice import typical_flops
+from tokenmill.training.planning.text_size import BYTES_PER_TOKEN, estimate_file_tokens
+
+__all__ = ["estimate_duration"]
+
+_ROW_TOKENS = 400.0
+"""Assumed for formats whose rows are not lines. It affects the steps of an epoch, not its tokens."""
+_SAMPLE_BYTES = 1_000_000
+_PASS_SHARE = 1 / 3
+"""The forward pass, the gradients of the activations and those of the weights each take this of a step."""
+
+
+def estimate_duration(config: ModelOptions, setup: Setup, request: EstimateRequest) -> Duration | None:
+    """Return the time at a typical speed; None if the job samples, or the amount of its rows is unknown."""
+    preparer = _find_preparer(request.origins.get("examples"))
+    rate = typical_flops(request.hardware, setup.dtype, config.num_threads, is_gpu=setup.is_gpu)
+    if setup.work.max_new_tokens or preparer is None or "rows" not in preparer.inputs or not rate:
+        return None
+    urls = list(preparer.inputs["rows"].files().values())
+    if not (stored := estimate_file_tokens(urls)):
+        return None
+    num_tokens: float = min(stored, preparer.option("max_total_tokens", 0) or stored)
+    row_tokens = _estimate_row_tokens(urls[0])
+    model = setup.sizes["checkpoint"]
+    share = _PASS_SHARE
+    if isinstance(config, TuningConfig):
+        num_rows = max(1, round(num_tokens / row_tokens))
+        if isinstance(config, OfflineConfig):
+            config = config.within_tokens(num_rows, row_tokens)
+        chosen = config.chosen(num_rows, model.hidden_size)
+        num_tokens = chosen.steps_for(num_rows) * chosen.batch_size * row_tokens
+        share = 1 - _PASS_SHARE if config.lora else 1.0
+    per_token = model.flops_per_token(min(setup.text_tokens, round(row_tokens)), is_causal=True)
+    seconds = share * num_tokens * per_token / (rate * request.num_tasks)
+    return Duration(seconds=seconds, num_threads=config.num_threads)
+
+
+def _find_preparer(origin: InputOrigin | None) -> InputOrigin | None:
+    """Return the job that tokenizes the examples, unless a later one may change their number or length."""
+    if origin is not None and origin.role.name == "reference":
+        return _find_preparer(origin.inputs.get("examples"))
+    return origin if origin is not None and origin.role.name == "examples" else None
+
+
+def _estimate_row_tokens(url: str) -> float:
+    """Return the mean tokens of a file's first rows; JSON's keys stand in for the chat template's tokens."""
+    if not url.lower().endswith((".jsonl", ".ndjson", ".csv", ".tsv")):
+        return _ROW_TOKENS
+    try:
+        with storage.open_input(url) as file:
+            head = file.read(_SAMPLE_BYTES)
+    except (TokenmillError, OSError):  # the job that reads the file reports it in full
+        return _ROW_TOKENS
+    num_rows = sum(1 for line in head.splitlines() if line.strip())
+    return max(1.0, len(head) / num_rows / BYTES_PER_TOKEN) if num_rows else _ROW_TOKENS

@@ -1,0 +1,203 @@
+"""The first answer of a plan: how long, on what, how much disk and cost, and what would stop the run."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from tokenmill.errors import SubmissionError
+from tokenmill.executors.backends.capabilities import HasSite
+from tokenmill.executors.backends.gpus import GpuPool
+from tokenmill.executors.control.preview import JobPreview
+from tokenmill.executors.job import Recipe
+from tokenmill.executors.launch import Executor
+from tokenmill.executors.planning.estimate import JobEstimate, problem_text
+from tokenmill.html import units
+from tokenmill.native.ahead import needs_compiling
+from tokenmill.operations.planning.needs import JobNeeds, Machine, estimate_needs, find_machine, wall_seconds
+from tokenmill.operations.planning.prediction import stat_file_system
+
+__all__ = ["PlanSummary", "summarize_plan"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlanSummary:
+    """Totals of the jobs that are not complete; the key ``summary`` of ``plan --json``."""
+
+    num_jobs: int
+    num_complete: int
+    seconds: float | None
+    """Wall time without waits in a queue; None if the main work has no estimate."""
+    known_seconds: float
+    """Wall time of the jobs that have an estimate."""
+    longest_job: str
+    longest_seconds: float
+    basis: str
+    """The ``Duration.basis`` of the longest job."""
+    not_estimated: tuple[str, ...]
+    """Jobs whose time is unknown, the main work first."""
+    is_queued: bool
+    needs_compiling: bool
+    """Whether kernels are compiled first, once for the machine; that time is not counted."""
+    runs_on: str
+    """Machine or cluster, in words."""
+    disk_bytes: int
+    """Most bytes that are added to the run folder, if no output is released."""
+    free_bytes: int | None
+    """None for an object store."""
+    core_hours: float
+    gpu_hours: float
+    cost: float | None
+    """Price of those hours; None without a site that has prices."""
+    is_refused: bool
+    """Whether the plan ends with an error, for the first of ``stops``."""
+    stops: tuple[str, ...]
+    """Reasons why the run would be refused or is expected to fail."""
+    warnings: tuple[str, ...]
+
+
+def summarize_plan(
+    recipe: Recipe,
+    previews: Sequence[JobPreview],
+    estimates: Mapping[str, JobEstimate],
+    executor: Executor,
+    run_url: str,
+) -> PlanSummary:
+    """Add up the previews and estimates of a recipe's jobs, and compare them with what is available."""
+    machine = find_machine(executor)
+    needs = estimate_needs(recipe, previews, estimates, machine)
+    seconds = wall_seconds(needs, machine, math.inf if executor.queues else max(1, executor.free_slots()))
+    main = _find_unknown_main_work(needs, estimates)
+    longest = max(needs.values(), key=lambda each: each.seconds, default=None)
+    core_hours = sum(each.seconds * _count_cores(each, machine) for each in needs.values()) / 3600
+    gpu_hours = sum(each.seconds * each.num_gpus for each in needs.values()) / 3600
+    site = executor.site if isinstance(executor, HasSite) else None
+    cost = core_hours * site.core_hour_cost + gpu_hours * site.gpu_hour_cost if site else 0.0
+    disk_bytes = round(sum(each.disk_bytes for each in needs.values()))
+    disk = stat_file_system(run_url)
+    free_bytes = disk.f_bavail * disk.f_frsize if disk else None
+    # On this machine nothing holds a job to the memory that it has asked for.
+    mild = {
+        name: each
+        for name, each in estimates.items()
+        if machine and not (each.is_certain or needs[name].num_gpus)
+    }
+    problems = _list_problems({name: each for name, each in estimates.items() if name not in mild})
+    return PlanSummary(
+        num_jobs=len(previews),
+        num_complete=len(previews) - len(needs),
+        seconds=None if main else seconds,
+        known_seconds=seconds,
+        longest_job=longest.job.name if longest else "",
+        longest_seconds=longest.seconds if longest else 0.0,
+        basis=longest.duration.basis if longest and longest.duration else "",
+        not_estimated=(
+            *main,
+            *(name for name, each in needs.items() if not each.duration and name not in main),
+        ),
+        is_queued=executor.queues,
+        needs_compiling=needs_compiling([(each.job.entry, each.job.config) for each in needs.values()]),
+        runs_on=_describe_place(executor, machine) + _describe_request(needs, estimates, machine),
+        disk_bytes=disk_bytes,
+        free_bytes=free_bytes,
+        core_hours=core_hours,
+        gpu_hours=gpu_hours,
+        cost=cost or None,
+        stops=(
+            *problems,
+            *_check_gpus(needs, machine),
+            *_check_disk(disk_bytes, free_bytes),
+        ),
+        is_refused=any(each.error or (each.problem and each.is_certain) for each in estimates.values()),
+        warnings=(
+            *_list_problems(mild),
+            *_warn_of_other_device(needs, machine),
+            *(recipe.budget.warnings if recipe.budget else ()),
+        ),
+    )
+
+
+def _count_cores(needs: JobNeeds, machine: Machine | None) -> float:
+    """Return the cores that a job keeps busy here, or those that a cluster charges it for."""
+    return min(needs.num_threads, machine.num_cores) if machine and not needs.num_gpus else needs.num_cores
+
+
+def _find_unknown_main_work(needs: Mapping[str, JobNeeds], estimates: Mapping[str, JobEstimate]) -> list[str]:
+    """Return the jobs without an estimate that may well take longer than all those with one.
+
+    Beside a training, that is only another training. Beside data jobs, it is any job that has GPUs or is
+    made to be split over tasks.
+    """
+    unknown = [each.job for each in needs.values() if each.duration is None]
+    known = [each.duration for each in needs.values() if each.duration and each.duration.seconds]
+    if any(each.basis != "workload" for each in known):
+        return [job.name for job in unknown if job.layout == "gang" and job.name in estimates]
+    large = [job for job in unknown if job.resources.mean_gpus or job.sharding.mode != "whole"]
+    return [job.name for job in (large if known else large or unknown)]
+
+
+def _describe_place(executor: Executor, machine: Machine | None) -> str:
+    if machine is None:
+        site = f", site {executor.site.name}" if isinstance(executor, HasSite) else ""
+        return f"{executor.name}{site}"
+    gpus = units.counted(machine.num_gpus, "GPU") if machine.num_gpus else "no GPU"
+    tasks = units.counted(executor.free_slots(), "task")
+    return f"this machine: {units.counted(machine.num_cores, 'core')}, {gpus}, {tasks} at a time"
+
+
+def _describe_request(
+    needs: Mapping[str, JobNeeds], estimates: Mapping[str, JobEstimate], machine: Machine | None
+) -> str:
+    largest = max(needs.values(), key=lambda each: (each.num_gpus, each.num_cores), default=None)
+    if largest is None or (machine and not largest.num_gpus):
+        return ""
+    request = units.counted(round(largest.num_cores), "core")
+    if largest.num_gpus:
+        estimate = estimates.get(largest.job.name)
+        kind = f" (planned as {estimate.hardware})" if estimate and estimate.hardware else ""
+        request = f"{units.counted(round(largest.num_gpus), 'GPU')}{kind} and {request}"
+    return f"; the largest job asks for {request}"
+
+
+def _list_problems(estimates: Mapping[str, JobEstimate]) -> list[str]:
+    """Return each problem once, the certain ones first; the members of a sweep often share theirs."""
+    by_problem: dict[str, list[str]] = {}
+    for name, each in sorted(estimates.items(), key=lambda pair: not pair[1].is_certain):
+        if each.problem and not each.problem.startswith("no estimate"):
+            by_problem.setdefault(each.error.what if each.error else each.problem, []).append(name)
+    lines = []
+    for problem, (first, *others) in by_problem.items():
+        more = f" and {len(others)} more" if others else ""
+        text = problem.replace("jobs.JOB.", f"jobs.{first}.").replace("layouts above", "layouts in --details")
+        lines.append(f"{first}{more}: {text}")
+    return lines
+
+
+def _check_gpus(needs: Mapping[str, JobNeeds], machine: Machine | None) -> list[str]:
+    """Return the refusal that the first job with too many GPUs would meet on this machine."""
+    pool = GpuPool()
+    try:
+        for each in needs.values() if machine and machine.num_gpus else ():
+            pool.room(each.job, each.preview.tasks)
+    except SubmissionError as error:
+        return [problem_text(error)]
+    return []
+
+
+def _check_disk(disk_bytes: int, free_bytes: int | None) -> list[str]:
+    if free_bytes is None or disk_bytes <= free_bytes:
+        return []
+    return ["the disk may fill up: choose another --run-dir, keep fewer checkpoints, or run with --release"]
+
+
+def _warn_of_other_device(needs: Mapping[str, JobNeeds], machine: Machine | None) -> list[str]:
+    """Return a warning if a job would not run on the kind of device that its time is estimated for."""
+    for name, each in needs.items():
+        if machine and each.num_gpus and not machine.num_gpus:
+            return [
+                f"{name} is planned for GPUs, and would run far slower on this machine's CPU: "
+                "--executor slurm --site NAME"
+            ]
+        is_guess = each.duration and each.duration.basis == "typical" and each.duration.seconds
+        if machine and machine.num_gpus and is_guess and not each.num_gpus:
+            return [f"the time of {name} is that of a CPU; for a GPU: --set jobs.{name}.resources.gpus=1"]
+    return []

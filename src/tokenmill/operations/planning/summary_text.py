@@ -1,0 +1,135 @@
+"""The summary of a plan as a few lines, however many jobs and warnings the plan has."""
+
+import re
+import textwrap
+from collections.abc import Sequence
+
+from tokenmill.executors.job import Recipe
+from tokenmill.html import units
+from tokenmill.operations.planning.summary import PlanSummary
+
+__all__ = ["MAX_LINES", "format_summary"]
+
+MAX_LINES = 15
+_MAX_LINES_BEFORE_ERROR = 5
+_WIDTH = 80
+_LABEL_WIDTH = 9
+_MAX_NAMES_WIDTH = 44
+_MAX_MESSAGE_LINES = 3
+_BASES = {
+    "budget": "by its budget; less if the text is short",
+    "measured": "at the speed measured in this run",
+    "hardware": "predicted from the hardware's figures",
+    "typical": "a rough guess at a typical speed",
+    "workload": "a rough guess; `plan --pilot` measures it",
+}
+
+
+def format_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) -> tuple[list[str], list[str]]:
+    """Return at most ``MAX_LINES`` lines of 80 columns, and the messages that they do not show in full."""
+    lines = _wrap("recipe", _describe_jobs(summary, recipe), 1)
+    max_lines = _MAX_LINES_BEFORE_ERROR if summary.is_refused else MAX_LINES
+    if summary.num_complete < summary.num_jobs and not summary.is_refused:
+        for index, text in enumerate(_describe_time(summary, recipe)):
+            lines += _wrap("" if index else "time", text, 1)
+        lines += _wrap("on", summary.runs_on, 2)
+        lines += _wrap("disk", _describe_disk(summary, recipe), 1)
+        lines += _wrap("cost", _describe_cost(summary), 1)
+    messages = [("stops", text) for text in summary.stops or ["nothing found"]]
+    messages += [("warning", text) for text in summary.warnings]
+    cut = []
+    for label, text in messages:
+        room = min(_MAX_MESSAGE_LINES, max_lines - 1 - len(lines))
+        shown = _wrap(label, text, room) if room else []
+        lines += shown
+        if shown != _wrap(label, text, None):
+            cut.append(f"{label}: {text}")
+    rest = f"{units.counted(len(cut), 'message')} in full, " if cut else ""
+    if not has_details:
+        lines.append(f"Nothing was run. --details shows {rest}tables and scripts.")
+    return lines, cut
+
+
+def _wrap(label: str, text: str, max_lines: int | None) -> list[str]:
+    return textwrap.wrap(
+        units.printable(text),
+        _WIDTH,
+        initial_indent=label.ljust(_LABEL_WIDTH),
+        subsequent_indent=" " * _LABEL_WIDTH,
+        break_on_hyphens=False,
+        max_lines=max_lines,
+        placeholder=" ...",
+    )
+
+
+def _describe_jobs(summary: PlanSummary, recipe: Recipe) -> str:
+    text = f"{recipe.name}: {units.counted(summary.num_jobs, 'job')}"
+    if recipe.sweep:
+        text += f" in a sweep of {recipe.sweep.num_members}"
+    if summary.num_complete == summary.num_jobs:
+        return f"{text}, all complete; nothing is left to do"
+    return f"{text}, {summary.num_complete} complete; this is for the rest" if summary.num_complete else text
+
+
+def _describe_time(summary: PlanSummary, recipe: Recipe) -> list[str]:
+    names = _list_names(summary.not_estimated)
+    if summary.seconds is None:
+        least = f", but more than {_round_time(summary.known_seconds)}" if summary.known_seconds > 60 else ""
+        return [f"unknown{least}; `tokenmill status` tells once it runs", f"no estimate for {names}"]
+    total = f"about {_round_time(summary.seconds)}"
+    if recipe.budget and not recipe.sweep:
+        total += f" (budget: {_round_time(recipe.budget.seconds)})"
+    if summary.is_queued:
+        total += ", plus waits in the queue"
+    elif summary.needs_compiling:
+        total += ", plus some minutes to compile, once"
+    lines = [total]
+    if summary.basis:
+        time = f"{_round_time(summary.longest_seconds)}, {_BASES[summary.basis]}"
+        lines.append(f"{_shorten(summary.longest_job, _WIDTH - _LABEL_WIDTH - len(time) - 2)}: {time}")
+    return [*lines, f"not counted: {names}"] if names else lines
+
+
+def _describe_disk(summary: PlanSummary, recipe: Recipe) -> str:
+    size = re.sub(r"(\.\d)0 ", r"\1 ", units.size(float(f"{summary.disk_bytes:.2g}"))).replace(".0 ", " ")
+    text = f"about {size} at the peak"
+    if summary.seconds is None:
+        text = f"about {size}, and outputs of unknown size"
+    elif any(job.release for job in recipe.jobs):
+        text = f"about {size}, less what is released"
+    return text if summary.free_bytes is None else f"{text}; {units.size(summary.free_bytes)} free"
+
+
+def _describe_cost(summary: PlanSummary) -> str:
+    if summary.seconds is None:
+        return "unknown, like the time"
+    amounts = {"GPU": summary.gpu_hours, "core": summary.core_hours}
+    rounded = {kind: max(0.001, float(f"{hours:.2g}")) for kind, hours in amounts.items() if hours}
+    used = " and ".join(f"{units.hours(hours)} {kind}-hours" for kind, hours in rounded.items())
+    if summary.cost is None:
+        return f"about {used}"
+    return f"about {units.price(float(f'{summary.cost:.2g}'))} for {used}"
+
+
+def _list_names(names: Sequence[str]) -> str:
+    shown = [_shorten(name, _MAX_NAMES_WIDTH) for name in names]
+    while len(", ".join(shown)) > _MAX_NAMES_WIDTH:
+        shown.pop()
+    more = f" and {len(names) - len(shown)} more" if len(shown) < len(names) else ""
+    return ", ".join(shown) + more
+
+
+def _shorten(name: str, width: int) -> str:
+    return name if len(name) <= width else f"{name[: width - 3]}..."
+
+
+def _round_time(seconds: float) -> str:
+    """Format a time in one unit, with two digits at most.
+
+    >>> [_round_time(seconds) for seconds in (7.2, 95, 634, 9000, 4e6)]
+    ['7 s', '1.6 min', '11 min', '2.5 h', '46 days']
+    """
+    for least, factor, unit in ((172_800, 86_400, "days"), (5400, 3600, "h"), (60, 60, "min")):
+        if seconds >= least:
+            return f"{float(f'{seconds / factor:.2g}'):,.10g} {unit}"
+    return f"{seconds:.0f} s"

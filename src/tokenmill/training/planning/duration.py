@@ -1,0 +1,53 @@
+"""The wall time of a training: from its budget, from the hardware's description, or at a typical speed."""
+
+from dataclasses import replace
+
+from tokenmill import storage
+from tokenmill.executors.planning.estimate import Duration, EstimateRequest, InputOrigin
+from tokenmill.training.planning.size_choice import MEASURED_SPEED, max_threads, typical_flops
+from tokenmill.training.planning.sizing import INPUT, expected_at
+from tokenmill.training.planning.sizing_config import SizingConfig
+from tokenmill.training.planning.spec import TrainingSpec
+
+__all__ = ["estimate_duration"]
+
+
+def estimate_duration(
+    spec: TrainingSpec, request: EstimateRequest, num_tokens: int, predicted_seconds: float | None
+) -> Duration | None:
+    """Return the time for ``num_tokens``; ``predicted_seconds`` is that of the hardware's description."""
+    flops = num_tokens * spec.model.flops_per_token(spec.batches.seq_len, is_causal=True)
+    num_threads = spec.num_threads
+    origin = request.origins.get(INPUT)
+    sizing = origin.build_options() if origin and origin.role.name == "size" else None
+    if origin and isinstance(sizing, SizingConfig) and sizing.dial == "minutes":
+        if speed := _read_measured_speed(origin, spec):
+            return Duration(seconds=num_tokens / speed, basis="measured", num_threads=num_threads)
+        if not origin.files():
+            return _scale_budget(origin, sizing, flops, has_gpus=request.gpus > 0)
+    if predicted_seconds is not None:
+        return Duration(seconds=predicted_seconds, basis="hardware", num_threads=num_threads)
+    rate = request.num_tasks * typical_flops(
+        request.hardware, spec.dtype, num_threads, is_gpu=request.gpus > 0
+    )
+    return Duration(seconds=flops / rate, num_threads=num_threads) if rate else None
+
+
+def _read_measured_speed(origin: InputOrigin, spec: TrainingSpec) -> float:
+    """Return the tokens per second that a complete sizing job has measured for this model; 0: none."""
+    url = next(iter(origin.files().values()), "")
+    facts = storage.read_json(url).get("chosen", {}) if url else {}
+    return (
+        float(facts.get(MEASURED_SPEED, 0)) if facts.get("parameters") == spec.model.num_parameters else 0.0
+    )
+
+
+def _scale_budget(origin: InputOrigin, sizing: SizingConfig, flops: float, *, has_gpus: bool) -> Duration:
+    """Return the budget's time, scaled if the user has replaced the steps or the model that it chooses."""
+    expected = expected_at(origin, sizing, has_gpus=has_gpus)
+    chosen = expected.config
+    assert chosen.model is not None
+    per_token = chosen.model.flops_per_token(chosen.seq_len, is_causal=True)
+    share = flops / (chosen.consumed_tokens(chosen.num_steps) * per_token)
+    duration = Duration(seconds=share * expected.seconds, num_threads=max_threads(sizing))
+    return replace(duration, basis="budget") if round(share, 2) == 1 else duration

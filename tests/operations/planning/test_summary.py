@@ -1,0 +1,197 @@
+"""The summary that a plan begins with: its figures, and its size at a terminal."""
+
+import contextlib
+import json
+import os
+import pty
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+from tokenmill import recipes, storage
+from tokenmill.api.placement import PlacementOptions, make_executor
+from tokenmill.cli import app
+from tokenmill.executors.control.preview import preview_recipe
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.training_status import TrainingStatus
+from tokenmill.operations.goodput import Attempt, AttemptHistory
+from tokenmill.operations.planning.summary import PlanSummary
+from tokenmill.operations.planning.summary_text import format_summary
+
+OWN = ("own-model", "--run-dir=run", "--set=inputs.documents=texts.jsonl")
+DATA = ("data.yaml", "--run-dir=run")
+SLURM = ("--executor=slurm", "--site=site.yaml")
+GPUS = (
+    "--set=jobs.train.resources+={tasks: 8, gpus: 1}",
+    "--set=jobs.size.config={gpu_hours: 16, num_ranks: 8}",
+)
+
+
+@pytest.fixture(autouse=True)
+def _inputs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Write 100 kB of text, and a recipe that declares 1,000 s and 50 MB for it, in four shards."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
+    Path("texts.jsonl").write_text((json.dumps({"text": "a" * 87}) + "\n") * 1000)
+    Path("site.yaml").write_text("{name: mine, max_array_size: 100, core_hour_cost: 0.5, gpu_hour_cost: 2}")
+    write_recipe(["clean"])
+
+
+def write_recipe(names: list[str], **changes: Any) -> None:
+    job = {
+        "entry": "tokenmill.data.pipeline.run",
+        "inputs": {"source": "texts"},
+        "sharding": {"target_bytes": 25_000},
+        "workload": {"seconds_per_gb": 10**7, "outputs": {"documents": 500}},
+    }
+    jobs = dict.fromkeys(names, job | changes)
+    Path("data.yaml").write_text(
+        json.dumps({"name": "data", "inputs": {"texts": "texts.jsonl"}, "jobs": jobs})
+    )
+
+
+def piped(*arguments: str) -> str:
+    result = CliRunner().invoke(app, arguments)
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+def summary(*arguments: str) -> dict[str, Any]:
+    return json.loads(piped("plan", *arguments, "--json"))["summary"]
+
+
+def at_terminal(*arguments: str) -> list[str]:
+    """Return stdout and stderr as the rows of a terminal of 80 columns."""
+    reader, writer = pty.openpty()
+    command = [sys.executable, "-m", "tokenmill.cli", *arguments]
+    printed = b""
+    with subprocess.Popen(command, stdout=writer, stderr=writer):
+        os.close(writer)
+        with contextlib.suppress(OSError):  # Linux ends a terminal's output with EIO
+            while chunk := os.read(reader, 65536):
+                printed += chunk
+    os.close(reader)
+    lines = printed.decode().splitlines()
+    return [line[start : start + 80] for line in lines for start in range(0, len(line) or 1, 80)]
+
+
+def test_a_terminal_gets_the_summary_alone() -> None:
+    rows = at_terminal("plan", *OWN)
+    assert len(rows) <= 15
+    assert rows[1].startswith("time     about 10 min")
+    assert [row.split()[0] for row in rows[-5:-1]] == ["on", "disk", "cost", "stops"]
+    assert not Path("run").exists()
+
+
+@pytest.mark.parametrize("command", [("plan", "--details"), ("run", "--dry-run")])
+def test_scripts_follow_at_a_terminal_on_request(command: tuple[str, str]) -> None:
+    text = "\n".join(at_terminal(*command, *DATA, *SLURM))
+    assert text.index("stops    nothing found") < text.index("#SBATCH") < text.index("nothing was written")
+
+
+def test_warnings_of_twenty_jobs_fit_and_are_not_lost() -> None:
+    names = [f"clean-{index}" for index in range(20)]
+    write_recipe(names, sharding={"mode": "whole"})
+    piped("run", *DATA, "--executor=local", "--quiet")
+    write_recipe(names)
+    rows = at_terminal("plan", *DATA)
+    assert len(rows) == 15
+    assert "messages in full" in rows[-1]
+    assert piped("plan", *DATA).count("its config has changed") >= 20
+
+
+@pytest.mark.slow
+def test_a_refusal_fits_with_its_error() -> None:
+    layout = ("--set=jobs.train.resources.tasks=3", "--set=jobs.train.config.parallel.tp=2")
+    rows = at_terminal("plan", *OWN, *layout)
+    assert len(rows) <= 15
+    assert "error: the ranks do not fill the mesh" in rows
+
+
+def test_long_names_and_messages_fit() -> None:
+    long = "x" * 200
+    texts = dict.fromkeys(("stops", "warnings", "not_estimated"), (f"a\n\x1b[2J{long * 2}",) * 30)
+    values = summary(*DATA) | texts | {"longest_job": long, "runs_on": long}
+    lines, cut = format_summary(PlanSummary(**values), recipes.load_recipe("data.yaml"), has_details=False)
+    assert len(lines) == 15
+    assert all(len(line) <= 80 and line.isprintable() for line in lines)
+    assert len(cut) == 60
+
+
+def test_pipes_keep_their_tables_and_keys() -> None:
+    text = piped("plan", *DATA)
+    assert text.startswith("recipe   data: 1 job\n")
+    assert "core-hours asked" in text
+    assert piped("plan", *DATA, "--quiet") == "clean to do\n"
+    keys = {"core_hours", "cost", "limits", "jobs", "typical_core_hours", "outlooks", "summary"}
+    assert json.loads(piped("plan", *DATA, "--json")).keys() == keys
+
+
+@pytest.mark.parametrize(
+    ("options", "seconds"), [(("--workers=1",), 3000), ((), 1500), (("--workers=4",), 1500), (SLURM, 250)]
+)
+def test_jobs_take_turns_here_but_not_on_a_cluster(options: tuple[str, ...], seconds: float) -> None:
+    write_recipe(["a", "b", "c"])
+    found = summary(*DATA, *options)
+    assert found["seconds"] == pytest.approx(seconds, rel=0.02)
+    assert found["core_hours"] == pytest.approx(3000 / 3600, rel=0.02)
+    assert found["disk_bytes"] == pytest.approx(150e6, rel=0.02)
+
+
+def test_a_sweep_takes_the_budget_of_each_member() -> None:
+    assert summary(*OWN, "--sweep=jobs.train.config.seed=1,2,3")["seconds"] == pytest.approx(1800, rel=0.1)
+
+
+def test_steps_of_the_user_replace_the_budget() -> None:
+    found = summary(*OWN, "--set=jobs.train.config.num_steps=100000")
+    assert (found["basis"], found["seconds"] > 3600) == ("typical", True)
+
+
+@pytest.mark.slow
+def test_gpus_are_priced_and_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = summary(*OWN, *GPUS, *SLURM)
+    assert (found["seconds"], found["gpu_hours"]) == pytest.approx((7200, 16), rel=0.1)
+    assert found["cost"] == pytest.approx(2 * found["gpu_hours"] + 0.5 * found["core_hours"])
+    assert "8 GPUs (planned as h100)" in found["runs_on"]
+    assert "planned for GPUs" in summary(*OWN, *GPUS)["warnings"][0]
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
+    assert "GPUs" in summary(*OWN, *GPUS)["stops"][0]
+
+
+def test_fine_tuning_grows_with_the_epochs() -> None:
+    chat = ("chat-model", *OWN[1:], "--set=inputs.conversations=texts.jsonl")
+    short, long = (summary(*chat, f"--set=jobs.sft.config.num_epochs={count}") for count in (1000, 2000))
+    assert long["longest_job"] == "sft"
+    assert long["longest_seconds"] == pytest.approx(2 * short["longest_seconds"], rel=0.02)
+
+
+def test_unknown_work_is_called_unknown() -> None:
+    write_recipe(["clean"], workload={"seconds_per_gb": 0})
+    assert summary(*DATA)["seconds"] is None
+    assert "no estimate for clean" in piped("plan", *DATA)
+
+
+def test_a_full_disk_would_stop_it() -> None:
+    write_recipe(["clean"], workload={"seconds_per_gb": 1, "outputs": {"documents": 10**15}})
+    assert "the disk may fill up" in summary(*DATA)["stops"][0]
+
+
+def test_only_the_rest_of_a_run_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    piped("run", *DATA, "--executor=local", "--quiet")
+    assert "nothing is left to do" in piped("plan", *DATA)
+    [job] = preview_recipe(recipes.load_recipe("data.yaml"), "run", make_executor(PlacementOptions()))
+    folder = JobFolder(job.folder)
+    Path(storage.local_path(folder.at("manifest.json"))).unlink()
+    folder.drop_commits({3})
+    assert summary(*DATA, "--workers=1")["seconds"] == pytest.approx(250, rel=0.02)
+
+    steps = {"first_step": 0, "step": 50, "num_steps": 100, "checkpoint_step": 40}
+    status = TrainingStatus(attempt="a", began=0, updated=500, seconds={"steps": 500}, **steps)
+    attempt = Attempt(name="a", launch="l", outcome="lost", started=0, status=status)
+    monkeypatch.setattr(AttemptHistory, "poll", lambda _: [attempt])
+    assert summary(*DATA)["seconds"] == pytest.approx(600, rel=0.02)
