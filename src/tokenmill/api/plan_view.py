@@ -30,8 +30,9 @@ from tokenmill.executors.planning.shortages import describe_memory_shortages
 from tokenmill.html import units
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.summary import summarize_plan
-from tokenmill.operations.planning.summary_text import format_summary
+from tokenmill.operations.planning.summary_text import print_summary
 from tokenmill.operations.tables import print_plan
+from tokenmill.recipes import full_overrides
 from tokenmill.recipes.upgrades import load_for_run
 
 __all__ = ["RunPlan", "show_plan"]
@@ -55,7 +56,7 @@ class RunPlan:
 
 @dataclass(kw_only=True)
 class PlanView:
-    """How much of a plan is shown, and the warnings that loading it has given."""
+    """The extent of a printed plan, and the warnings that loading it has given."""
 
     has_details: bool = True
     """Whether tables and scripts follow the summary. If not, warnings appear only in the summary."""
@@ -105,6 +106,7 @@ def load_for_plan(
 ) -> Recipe:
     """Load a recipe and check it as a run would; warn of how it differs from the one in the run folder."""
     view = view or PlanView()
+    overrides = full_overrides(recipe, overrides)
     loaded, recipe = load_for_run(recipe, overrides, run_dir)
     for sentence in changed_jobs(loaded, run_dir):
         view.warn(sentence)
@@ -141,11 +143,8 @@ def show_plan(
     shortages = describe_memory_shortages(recipe, sizes, executor)
     limits += slowdowns + shortages
     summary = summarize_plan(recipe, previews, predicted, executor, storage.absolute(run_dir))
-    stops = (
-        *summary.stops,
-        *_check_packages(recipe, executor),
-        *(each.removeprefix("warning: ") for each in shortages),
-    )
+    too_large = [each.removeprefix("warning: ") for each in shortages]
+    stops = (*summary.stops, *_check_packages(recipe, executor), *too_large)
     summary = replace(summary, stops=stops, warnings=(*summary.warnings, *view.take_warnings(), *slowdowns))
     jobs = [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
     value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": jobs}
@@ -156,11 +155,9 @@ def show_plan(
     quiet = "\n".join(f"{preview.name} {preview.state}" for preview in previews)
 
     def show() -> None:
-        lines, cut = format_summary(summary, recipe, has_details=view.has_details)
-        print("\n".join(lines))
+        print_summary(summary, recipe, has_details=view.has_details)
         if not view.has_details:
             return
-        print("\n".join(["", *cut, ""]) if cut else "")
         totals = _describe_totals(hours, cost, value["typical_core_hours"], site.core_hour_cost)
         print_plan(previews, "\n".join([*limits, *totals, "nothing was written or submitted"]))
         print_estimates(predicted)

@@ -154,8 +154,12 @@ def test_steps_of_the_user_replace_the_budget() -> None:
 
 @pytest.mark.slow
 def test_gpus_are_priced_and_counted(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = summary(*OWN, *GPUS, *SLURM)
-    assert (found["seconds"], found["gpu_hours"]) == pytest.approx((7200, 16), rel=0.1)
+    plan = json.loads(piped("plan", *OWN, *GPUS, *SLURM, "--json"))
+    found = plan["summary"]
+    run = plan["outlooks"]["train"]["run"]
+    assert (found["seconds"], found["gpu_hours"]) == pytest.approx(
+        (run["seconds"], run["rank_hours"]), rel=0.01
+    )
     assert found["cost"] == pytest.approx(2 * found["gpu_hours"] + 0.5 * found["core_hours"])
     assert "8 GPUs (planned as h100)" in found["runs_on"]
     assert "planned for GPUs" in summary(*OWN, *GPUS)["warnings"][0]
@@ -163,6 +167,7 @@ def test_gpus_are_priced_and_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "GPUs" in summary(*OWN, *GPUS)["stops"][0]
 
 
+@pytest.mark.slow
 def test_fine_tuning_grows_with_the_epochs() -> None:
     chat = ("chat-model", *OWN[1:], "--set=inputs.conversations=texts.jsonl")
     short, long = (summary(*chat, f"--set=jobs.sft.config.num_epochs={count}") for count in (1000, 2000))

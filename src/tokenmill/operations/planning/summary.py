@@ -75,13 +75,8 @@ def summarize_plan(
     disk_bytes = round(sum(each.disk_bytes for each in needs.values()))
     disk = stat_file_system(run_url)
     free_bytes = disk.f_bavail * disk.f_frsize if disk else None
-    # On this machine nothing holds a job to the memory that it has asked for.
-    mild = {
-        name: each
-        for name, each in estimates.items()
-        if machine and not (each.is_certain or needs[name].num_gpus)
-    }
-    problems = _list_problems({name: each for name, each in estimates.items() if name not in mild})
+    stops, warnings = _find_obstacles(needs, estimates, machine)
+    minor = [name for name, each in needs.items() if not each.duration and name not in main]
     return PlanSummary(
         num_jobs=len(previews),
         num_complete=len(previews) - len(needs),
@@ -90,10 +85,7 @@ def summarize_plan(
         longest_job=longest.job.name if longest else "",
         longest_seconds=longest.seconds if longest else 0.0,
         basis=longest.duration.basis if longest and longest.duration else "",
-        not_estimated=(
-            *main,
-            *(name for name, each in needs.items() if not each.duration and name not in main),
-        ),
+        not_estimated=(*main, *minor),
         is_queued=executor.queues,
         needs_compiling=needs_compiling([(each.job.entry, each.job.config) for each in needs.values()]),
         runs_on=_describe_place(executor, machine) + _describe_request(needs, estimates, machine),
@@ -102,17 +94,25 @@ def summarize_plan(
         core_hours=core_hours,
         gpu_hours=gpu_hours,
         cost=cost or None,
-        stops=(
-            *problems,
-            *_check_gpus(needs, machine),
-            *_check_disk(disk_bytes, free_bytes),
-        ),
+        stops=(*stops, *_check_disk(disk_bytes, free_bytes)),
         is_refused=any(each.error or (each.problem and each.is_certain) for each in estimates.values()),
-        warnings=(
-            *_list_problems(mild),
-            *_warn_of_other_device(needs, machine),
-            *(recipe.budget.warnings if recipe.budget else ()),
-        ),
+        warnings=(*warnings, *(recipe.budget.warnings if recipe.budget else ())),
+    )
+
+
+def _find_obstacles(
+    needs: Mapping[str, JobNeeds], estimates: Mapping[str, JobEstimate], machine: Machine | None
+) -> tuple[list[str], list[str]]:
+    """Return the problems with layouts, memory and GPUs that would stop the run, and those that may not."""
+    # On this machine nothing holds a job to the memory that it has asked for.
+    mild = {
+        name: each
+        for name, each in estimates.items()
+        if machine and not (each.is_certain or needs[name].num_gpus)
+    }
+    problems = _list_problems({name: each for name, each in estimates.items() if name not in mild})
+    return problems + _check_gpus(needs, machine), _list_problems(mild) + _warn_of_other_device(
+        needs, machine
     )
 
 

@@ -8,7 +8,7 @@ from tokenmill.executors.job import Recipe
 from tokenmill.html import units
 from tokenmill.operations.planning.summary import PlanSummary
 
-__all__ = ["MAX_LINES", "format_summary"]
+__all__ = ["MAX_LINES", "format_summary", "print_summary"]
 
 MAX_LINES = 15
 _MAX_LINES_BEFORE_ERROR = 5
@@ -23,6 +23,14 @@ _BASES = {
     "typical": "a rough guess at a typical speed",
     "workload": "a rough guess; `plan --pilot` measures it",
 }
+
+
+def print_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) -> None:
+    """Print the summary; if details follow, also the messages that it has no room for."""
+    lines, cut = format_summary(summary, recipe, has_details=has_details)
+    if has_details:
+        lines += ["", *map(units.printable, cut), ""] if cut else [""]
+    print("\n".join(lines))
 
 
 def format_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) -> tuple[list[str], list[str]]:
