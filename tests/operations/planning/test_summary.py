@@ -171,6 +171,8 @@ def test_gpus_are_priced_and_counted(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_fine_tuning_grows_with_the_epochs() -> None:
     chat = ("chat-model", *OWN[1:], "--set=inputs.conversations=texts.jsonl")
     short, long = (summary(*chat, f"--set=jobs.sft.config.num_epochs={count}") for count in (1000, 2000))
+    unsaved = summary(*chat, "--set=jobs.sft.config.num_steps=1")
+    assert unsaved["disk_bytes"] < short["disk_bytes"] == long["disk_bytes"]
     assert long["longest_job"] == "sft"
     assert long["longest_seconds"] == pytest.approx(2 * short["longest_seconds"], rel=0.02)
 

@@ -30,16 +30,18 @@ def estimate_duration(config: ModelOptions, setup: Setup, request: EstimateReque
     row_tokens = _estimate_row_tokens(urls[0])
     model = setup.sizes["checkpoint"]
     share = _PASS_SHARE
+    num_steps = 0
     if isinstance(config, TuningConfig):
         num_rows = max(1, round(num_tokens / row_tokens))
         if isinstance(config, OfflineConfig):
             config = config.within_tokens(num_rows, row_tokens)
         chosen = config.chosen(num_rows, model.hidden_size)
-        num_tokens = chosen.steps_for(num_rows) * chosen.batch_size * row_tokens
+        num_steps = chosen.steps_for(num_rows)
+        num_tokens = num_steps * chosen.batch_size * row_tokens
         share = 1 - _PASS_SHARE if config.lora else 1.0
     per_token = model.flops_per_token(min(setup.text_tokens, round(row_tokens)), is_causal=True)
     seconds = share * num_tokens * per_token / (rate * request.num_tasks)
-    return Duration(seconds=seconds, num_threads=config.num_threads)
+    return Duration(seconds=seconds, num_threads=config.num_threads, num_steps=num_steps)
 
 
 def _find_preparer(origin: InputOrigin | None) -> InputOrigin | None:

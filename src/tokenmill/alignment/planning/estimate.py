@@ -9,7 +9,13 @@ from tokenmill.alignment.planning.fit import Fit, choose, gib, refusal, setup_of
 from tokenmill.alignment.planning.memory import Setup, host_bytes, import_bytes, layout_of, num_learning
 from tokenmill.alignment.planning.origins import importer_of, max_tokens_at, sizes_at
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.executors.planning.estimate import EstimateRequest, EstimateTable, JobEstimate, problem_text
+from tokenmill.executors.planning.estimate import (
+    Duration,
+    EstimateRequest,
+    EstimateTable,
+    JobEstimate,
+    problem_text,
+)
 from tokenmill.training.checkpointing.checkpointer import SavePolicy
 from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.planning.calibration import measure_hardware
@@ -59,7 +65,16 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
     written = weight_bytes(
         sizes["checkpoint"].num_parameters if is_whole else num_learning(asked), asked.dtype
     )
-    return with_checkpoints(replace(estimate, model_bytes=written, disk_bytes=written), plan)
+    disk_bytes = written + _saved_bytes(plan, estimate.duration)
+    return replace(with_checkpoints(estimate, plan), model_bytes=written, disk_bytes=disk_bytes)
+
+
+def _saved_bytes(plan: CheckpointPlan, duration: Duration | None) -> int:
+    """Return the most bytes of checkpoints at one time; a short job ends before it has saved that many."""
+    if duration is None:
+        return plan.peak_bytes
+    by_clock = int(duration.seconds / plan.every_seconds) if plan.every_seconds else 0
+    return min(plan.peak_bytes, plan.num_bytes * (duration.num_steps // plan.every_steps + by_clock))
 
 
 def _estimate_setup(asked: Setup, request: EstimateRequest, max_tokens_key: str) -> JobEstimate:

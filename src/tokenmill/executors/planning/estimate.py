@@ -134,6 +134,8 @@ class Duration:
     or the entry's workload."""
     num_threads: int = 1
     """CPU threads that each task keeps busy."""
+    num_steps: int = 0
+    """Steps of a fine-tuning, which follow from the amount of its rows; 0 for other jobs."""
 
 
 @dataclass(frozen=True, kw_only=True)

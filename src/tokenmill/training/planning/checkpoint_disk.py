@@ -75,5 +75,5 @@ def with_checkpoints(estimate: JobEstimate, plan: CheckpointPlan) -> JobEstimate
         estimate,
         tables=tables,
         values={**estimate.values, "checkpoints": values},
-        disk_bytes=estimate.disk_bytes + plan.peak_bytes,
+        disk_bytes=plan.peak_bytes,
     )
