@@ -101,7 +101,7 @@ def test_a_job_has_full_keys_with_the_recipes_values_and_the_defaults() -> None:
 
 
 @pytest.mark.slow_except("web", "sft")
-@pytest.mark.parametrize("name", ["web", "sft", "dpo", "rlhf", "dclm", "quickstart"])
+@pytest.mark.parametrize("name", ["web", "sft", "dpo", "dclm", "own-model"])
 def test_setting_every_key_to_its_shown_value_changes_no_config(name: str) -> None:
     before = recipes.load_recipe(name, need_inputs=False)
     keys = {key: one for key, one in keys_of(name, "jobs").items() if ".config." in key}

@@ -138,3 +138,9 @@ def test_a_copy_names_the_schema_once_and_keeps_its_description(tmp_path, monkey
 def test_a_schema_of_the_users_own_stays():
     text = "# yaml-language-server: $schema=ours.json\nname: a\n"
     assert schemas.with_schema_line(text, "recipe") == text
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_only_the_comment_is_replaced_whatever_ends_its_line(end):
+    lines = [schemas.format_schema_line("recipe"), "name: a"]
+    assert schemas.with_schema_line(end.join(lines), "recipe").splitlines() == lines

@@ -109,12 +109,12 @@ def _find_children(schema: Schema, value: Any, definitions: Schema) -> dict[str,
     """Return the schema and the value of each key directly below a value."""
     choices = [definitions.get(referred_name(each), each) for each in _alternatives(schema)]
     if isinstance(value, list):
-        items = next((each["items"] for each in choices if isinstance(each.get("items"), dict)), {})
+        items: Schema = next((each["items"] for each in choices if isinstance(each.get("items"), dict)), {})
         return {name: (items, item) for name, item in _name_items(value).items()}
     if not isinstance(value, Mapping) and value not in (_ABSENT, None):
         return {}  # an override cannot go through a plain value, nor through a reference
     written = {str(key): item for key, item in value.items()} if isinstance(value, Mapping) else {}
-    mapping = next((each for each in choices if "object" in each.get("type", ())), {})
+    mapping: Schema = next((each for each in choices if "object" in each.get("type", ())), {})
     if not written and mapping.get("required") == ["kind"]:
         return {}
     mapping = _with_selected_case(mapping, written, definitions)

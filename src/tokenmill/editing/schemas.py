@@ -12,7 +12,7 @@ __all__ = ["load_schema"]
 Schema = dict[str, Any]
 
 SCHEMAS = ("recipe", "site")
-_SCHEMA_LINE = re.compile(r"^#\s*yaml-language-server\s*:.*\n?", re.MULTILINE)
+_SCHEMA_LINE = re.compile(r"^# *yaml-language-server *:[^\r\n]*\r?\n?", re.MULTILINE)
 
 
 def find_schema(name: str) -> Path:

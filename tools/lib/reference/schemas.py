@@ -12,7 +12,7 @@ from typing import Any
 import tokenmill
 from tokenmill import moved
 from tokenmill.editing.schema_builder import SchemaBuilder
-from tokenmill.editing.schemas import Schema, build_case, referred_name
+from tokenmill.editing.schemas import Schema, build_case, refer_to, referred_name
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.job import Job
 from tokenmill.executors.planning.tracking import TrackingConfig
@@ -53,7 +53,7 @@ class RecipeFile:
 def find_entries() -> dict[str, type[Any]]:
     """Return the config class of every function ``run…(config, task)`` of the package, by its dotted name."""
     package = Path(tokenmill.__file__).parent
-    entries = {}
+    entries: dict[str, type[Any]] = {}
     for path in sorted(package.rglob("*.py")):
         if _DEFINES_ENTRY.search(path.read_text("utf-8")):
             module = ".".join(path.relative_to(package.parent).with_suffix("").parts)
@@ -68,6 +68,9 @@ def build_recipe_schema(entries: Mapping[str, type[Any]]) -> Schema:
     definitions = builder.definitions
     root = definitions.pop(referred_name(builder.build(RecipeFile)))
     _complete_job(builder, entries)
+    # These plain mappings are passed on to the jobs that the section adds.
+    _give_class(definitions["BenchmarksConfig"], "resources", refer_to("Resources"))
+    _give_class(definitions["BenchmarksConfig"], "engine", refer_to("EngineConfig"))
     # A swept key has a dot in it, or merges into a whole section.
     definitions["SweepOptions"]["patternProperties"] = {r"\.|\+$": {"type": ["array", "object", "null"]}}
     # The loader turns a model with only some keys into ``model_changes``, where the RoPE base may be "auto".
@@ -85,11 +88,15 @@ def build_site_schema() -> Schema:
     """Return the schema of a site's file."""
     builder = SchemaBuilder(has_references=False)
     root = builder.definitions.pop(referred_name(builder.build(Site)))
-    keys = root["properties"]
-    keys["name"]["description"] = "Name of the site; that of its file if it is left out."
-    about = {key: keys["tracking"][key] for key in ("default", "description")}
-    keys["tracking"] = builder.build(TrackingConfig) | about
+    root["properties"]["name"]["description"] = "Name of the site; that of its file if it is left out."
+    _give_class(root, "tracking", builder.build(TrackingConfig))
     return _as_document("site", root, builder.definitions)
+
+
+def _give_class(owner: Schema, name: str, reference: Schema) -> None:
+    """Replace the type of a key, and keep its default and its description."""
+    keys = owner["properties"]
+    keys[name] = reference | {key: keys[name][key] for key in ("default", "description")}
 
 
 def _is_entry(value: Any) -> bool:

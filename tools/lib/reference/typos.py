@@ -12,12 +12,17 @@ SHIPPED = {
     for path in sorted(ROOT.glob(pattern))
 }
 """The name of each file's schema."""
-_FREE_NAMES = re.compile(r"jobs|(.*\.)?(inputs|secrets|variables)|sweep\..*")
+_FREE_NAMES = re.compile(
+    r"jobs|flags|sweep\..*|.*\.prompts\.\d+\.\d+"
+    r"|(.*\.)?(inputs|secrets|variables|models|formats|variants|columns|lines|mixture)"
+)
 """Mappings whose keys the user chooses. This does not come from the schema, since it is to test that."""
 
 
 def misspell(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     """Yield each dotted key with a copy of the values in which it is misspelt; other jobs are left out."""
+    if isinstance(value, dict) and "." in value.get("kind", ""):
+        return  # only the loader imports a class by its dotted name
     if isinstance(value, list):
         for index, item in enumerate(value):
             yield from ((name, [wrong]) for name, wrong in misspell(item, f"{path}.{index}"))
