@@ -13,7 +13,7 @@ SHIPPED = {
 }
 """The name of each file's schema."""
 _FREE_NAMES = re.compile(
-    r"jobs|flags|sweep\..*|.*\.prompts\.\d+\.\d+"
+    r"jobs|flags|.*\.runs(\.\w+)?|sweep\..*|.*\.prompts\.\d+\.\d+"
     r"|(.*\.)?(inputs|secrets|variables|models|formats|variants|columns|lines|mixture)"
 )
 """Mappings whose keys the user chooses. This does not come from the schema, since it is to test that."""
