@@ -56,6 +56,34 @@ def test_a_later_edit_of_the_file_does_not_enter_the_run(run, is_deleted):
     assert (resources["max_attempts"], resources["time_seconds"]) == (1, 99)
 
 
+def test_a_sweep_with_a_changed_member(run):
+    invoke(f"{FIRST} --run-dir swept --set 'sweep.jobs.count.sharding.target_bytes={{a: 50, b: 60}}'")
+    invoke("resume swept --set jobs.count-a.resources.time_seconds=99")
+    invoke("resume swept --set jobs.count-b.resources.time_seconds=77")
+    jobs = {job["name"]: job["resources"]["time_seconds"] for job in recorded(Path("swept"))[0]["jobs"]}
+    assert (jobs["count-a"], jobs["count-b"]) == (99, 77)
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"), [("pattern=c", "c"), ("blocks=[{kind: sample, share: 1}]", None)]
+)
+def test_a_block_that_the_first_command_added(tmp_path, monkeypatch, change, expected):
+    monkeypatch.chdir(tmp_path)
+    Path("a.txt").write_text("A text.")
+    job = "{entry: tokenmill.data.pipeline.run, inputs: {source: a}, config: {blocks: []}}"
+    Path("a.yaml").write_text(f"name: a\ninputs: {{a: a.txt}}\njobs: {{clean: {job}}}")
+    invoke("run a.yaml --executor local --set 'blocks=[{kind: regex}]' --set pattern=b")
+    invoke(f"resume runs/a --set '{change}'")
+    [block] = recorded(Path("runs/a"))[0]["jobs"][0]["config"]["blocks"]
+    assert block.get("pattern") == expected
+
+
+def test_a_plan_tells_what_the_run_would(run):
+    plan = FIRST.replace("run", "plan")
+    assert "split.target_bytes is short for jobs.split.sharding.target_bytes" in invoke(plan)
+    assert "--run-dir runs/words-2 for a new run" in invoke(f"{plan} --set lines=other.jsonl")
+
+
 def test_a_refused_change_is_not_remembered(run):
     invoke("resume runs/words --set count.time_seconds=soon", 1)
     invoke("resume runs/words --set count.max_lost=3")

@@ -1,6 +1,8 @@
 """Jobs whose config, inputs, sharding or number of ranks has changed since their run folder was last used."""
 
 import contextlib
+import itertools
+import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -41,6 +43,25 @@ def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
             "(earlier results stay: the earlier command, with every --set that it had, brings them back)"
         )
     return sentences
+
+
+def refuse_other_inputs(recipe: Recipe, folder: str) -> None:
+    """Keep a second experiment from becoming the result of the first, in a folder that nobody has named."""
+    if not storage.exists(storage.join(folder, "run.json")):
+        return
+    for name, before in read_run(folder)["recipe"]["inputs"].items():
+        now = list(recipe.inputs.get(name, ()))
+        if before and now and before != now:
+            others = (f"{folder}-{number}" for number in itertools.count(2))
+            free = next(itertools.filterfalse(storage.exists, others))
+            raise ConfigError(
+                f"the default run folder holds a run with another inputs.{name}",
+                where=folder,
+                expected=f"{', '.join(before):.300}",
+                got=f"{', '.join(now):.300}",
+                fix=f"--run-dir {shlex.quote(free)} for a new run; "
+                f"--run-dir {shlex.quote(folder)} changes that one",
+            )
 
 
 def _sentence(node: Node, changes: Mapping[str, tuple[Any, Any]]) -> str:

@@ -32,7 +32,6 @@ from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.summary import summarize_plan
 from tokenmill.operations.planning.summary_text import print_summary
 from tokenmill.operations.tables import print_plan
-from tokenmill.recipes import full_overrides
 from tokenmill.recipes.upgrades import load_for_run
 
 __all__ = ["RunPlan", "show_plan"]
@@ -106,11 +105,12 @@ def load_for_plan(
 ) -> Recipe:
     """Load a recipe and check it as a run would; warn of how it differs from the one in the run folder."""
     view = view or PlanView()
-    overrides = full_overrides(recipe, overrides)
-    loaded, recipe = load_for_run(recipe, overrides, run_dir)
-    for sentence in changed_jobs(loaded, run_dir):
+    full = recipes.full_overrides(recipe, overrides)
+    loaded, recipe = load_for_run(recipe, full, run_dir)
+    notes = [] if output.quiet or output.json else recipes.replaced_mappings(recipe, overrides)
+    for sentence in [*changed_jobs(loaded, run_dir), *notes]:
         view.warn(sentence)
-    loaded, _ = fit_recipe(loaded, recipe, run_dir, hardware, overrides, warn=view.warn)
+    loaded, _ = fit_recipe(loaded, recipe, run_dir, hardware, full, warn=view.warn)
     if view.has_details:
         print_commits(loaded, run_dir, output)
     return loaded

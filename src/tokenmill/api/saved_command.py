@@ -15,7 +15,7 @@ from pathlib import Path
 from tokenmill import config, recipes, storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.graph import lay_out
-from tokenmill.executors.inputs.finder import HOME
+from tokenmill.executors.inputs.finder import HOME, use_input_home
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.run_state import read_run
 from tokenmill.recipes.draft import is_shipped
@@ -38,6 +38,8 @@ class SavedCommand:
     """The folder from which relative paths begin."""
     text: str = ""
     """The content of the file, which may be edited for the next run; empty for a shipped recipe."""
+    installation: str = str(HOME)
+    """The folder with the shipped inputs, whose paths are part of the jobs' identities."""
 
 
 def describe_command(recipe: str, overrides: Sequence[str]) -> SavedCommand:
@@ -81,16 +83,15 @@ def load_changed(run_dir: str, overrides: Sequence[str]) -> tuple[Recipe, str, S
     saved = read_command(run_dir)
     run_url = storage.absolute(run_dir)
     file = _find_file(saved, run_url)
-    new = recipes.full_overrides(file, overrides)
+    new = recipes.full_overrides(file, overrides, after=saved.overrides)
     for note in recipes.replaced_mappings(file, overrides, after=saved.overrides):
         print(note, file=sys.stderr)
-    replaced = {config.parse_override(text)[0] for text in new if not config.is_merge(text)}
-    kept = [text for text in saved.overrides if config.parse_override(text)[0] not in replaced]
     folder = saved.working_dir if os.access(saved.working_dir, os.X_OK) else os.getcwd()
-    changed = replace(saved, overrides=(*kept, *new), working_dir=folder)
+    # A replaced override stays, since those after it may name what it has added.
+    changed = replace(saved, overrides=(*saved.overrides, *new), working_dir=folder)
     if not os.path.samefile(folder, "."):
         _refuse_relative_inputs(new, folder, run_url)
-    with contextlib.chdir(folder):
+    with contextlib.chdir(folder), use_input_home(Path(saved.installation)):
         with contextlib.suppress(InputError):  # an input has moved, and an override may say where to
             _refuse_other_jobs(load_for_run(file, saved.overrides, run_url)[0], changed, run_url)
         return *load_for_run(file, changed.overrides, run_url), changed

@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from tokenmill import recipes
+from tokenmill.api.changes import refuse_other_inputs
 from tokenmill.api.estimates import (
     EstimateOptions,
     check_estimates,
@@ -29,6 +30,7 @@ from tokenmill.cli.command import (
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.errors import ConfigError
 from tokenmill.executors.inputs.downloads import download_models
+from tokenmill.executors.job import Recipe
 
 __all__: list[str] = []
 
@@ -58,6 +60,7 @@ def plan(
     output: Output,
 ) -> None:
     """Show a run's time, disk and cost, and what would stop it; only --pilot runs anything."""
+    is_default_folder = run_dir is None
     run_dir = choose_run_dir(recipe, run_dir)
     overrides = [*(overrides or ()), *recipes.overrides_of_options(foresight.sweep or ())]
     has_pilot = rehearsal.pilot or rehearsal.pilot_share > 0
@@ -78,6 +81,8 @@ def plan(
     view = PlanView(has_details=not is_brief)
     with view.keeping_log():
         loaded = load_for_plan(recipe, run_dir, overrides, foresight.hardware, output, view)
+        if is_default_folder:
+            _warn_of_other_inputs(loaded, run_dir, view)
         if not has_pilot:
             show_plan(
                 output, loaded, run_dir, make_executor(placement, only_look=True), foresight.hardware, view
@@ -92,3 +97,10 @@ def plan(
         show_simulation(output, recipe, overrides or (), run_dir, rehearsal, sizes)
     else:
         show_prediction(output, found, run_dir, placement)
+
+
+def _warn_of_other_inputs(recipe: Recipe, run_dir: str, view: PlanView) -> None:
+    try:
+        refuse_other_inputs(recipe, run_dir)
+    except ConfigError as error:
+        view.warn(f"`run` would refuse this, since {error.what}: {error.fix}")

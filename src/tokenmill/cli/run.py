@@ -1,13 +1,12 @@
 """``tokenmill run``."""
 
-import itertools
-import shlex
 import sys
 from dataclasses import dataclass
 
 import typer
 
 from tokenmill import recipes, storage
+from tokenmill.api.changes import refuse_other_inputs
 from tokenmill.api.driving import RunMode, load_run, start_run
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions
@@ -20,10 +19,7 @@ from tokenmill.cli.command import (
     choose_run_dir,
     command,
 )
-from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.torchrun import serve_if_rank
-from tokenmill.executors.job import Recipe
-from tokenmill.executors.run_state import read_run
 
 __all__: list[str] = []
 
@@ -54,28 +50,10 @@ def run(
     loaded = load_run(recipe, folder, overrides, manner, output)
     if run_dir is None:
         is_begun = storage.exists(storage.join(folder, "run.json"))
-        if is_begun:
-            _refuse_other_inputs(loaded.recipe, folder)
+        refuse_other_inputs(loaded.recipe, folder)
         if not (output.quiet or output.json):
             print(f"run folder: {folder}{', which is continued' if is_begun else ''}", file=sys.stderr)
     start_run(loaded, manner, placement, telling, output)
-
-
-def _refuse_other_inputs(recipe: Recipe, folder: str) -> None:
-    """Keep a second experiment from becoming the result of the first, in a folder that nobody has named."""
-    for name, before in read_run(folder)["recipe"]["inputs"].items():
-        now = list(recipe.inputs.get(name, ()))
-        if before and now and before != now:
-            others = (f"{folder}-{number}" for number in itertools.count(2))
-            free = next(itertools.filterfalse(storage.exists, others))
-            raise ConfigError(
-                f"the default run folder holds a run with another inputs.{name}",
-                where=folder,
-                expected=f"{', '.join(before):.300}",
-                got=f"{', '.join(now):.300}",
-                fix=f"--run-dir {shlex.quote(free)} for a new run; "
-                f"--run-dir {shlex.quote(folder)} changes that one",
-            )
 
 
 def serve_torchrun_rank(placement: PlacementOptions, run_dir: str) -> None:

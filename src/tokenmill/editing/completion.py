@@ -6,7 +6,6 @@ It runs at every Tab, so it reads only local files, and imports neither commands
 'jobs.train.resources.gpus='
 """
 
-import contextlib
 import json
 import os
 import re
@@ -24,7 +23,7 @@ from tokenmill.editing.shells import CompletedWord
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.named_files import named_files
 from tokenmill.executors.run_state import read_run
-from tokenmill.recipes.keys.short import find_model_input
+from tokenmill.recipes.keys.short import find_model_input, preview_overrides
 
 __all__: list[str] = []
 
@@ -162,11 +161,7 @@ def _read_recipe(line: _Line) -> dict[str, Any]:
         values = config.parse_yaml(saved.text, saved.recipe)
     else:
         values = config.load_yaml(recipes.find_recipe(saved.recipe if saved else name))
-    for text in [*(saved.overrides if saved else ()), *line.overrides]:
-        if text.startswith("jobs."):  # only these can add keys, such as those of a new block
-            with contextlib.suppress(TokenmillError):
-                values = config.override(values, [text])
-    return values.mapping
+    return preview_overrides(values, [*(saved.overrides if saved else ()), *line.overrides]).mapping
 
 
 def _find_overrides(typed: str, line: _Line) -> list[CompletedWord]:

@@ -27,7 +27,7 @@ from tokenmill.recipes.external_models import (
     with_import_memory,
 )
 from tokenmill.recipes.given_tokenizer import use_given_tokenizers
-from tokenmill.recipes.keys.short import expand_overrides
+from tokenmill.recipes.keys.short import expand_overrides, preview_overrides
 from tokenmill.recipes.overrides import (
     apply_overrides,
     apply_pending_overrides,
@@ -257,13 +257,13 @@ def read_draft(
     )
 
 
-def full_overrides(path: str, overrides: Sequence[str]) -> list[str]:
-    """Return the overrides of a recipe with their full keys.
+def full_overrides(path: str, overrides: Sequence[str], *, after: Sequence[str] = ()) -> list[str]:
+    """Return the overrides of a recipe with their full keys; ``after`` has those of an earlier command.
 
     Raises:
         ConfigError: a short key fits no key of the recipe, or several.
     """
-    return expand_overrides(config.load_yaml(find_recipe(path)), overrides)
+    return expand_overrides(preview_overrides(config.load_yaml(find_recipe(path)), after), overrides)
 
 
 def replaced_mappings(path: str, overrides: Sequence[str], *, after: Sequence[str] = ()) -> list[str]:
@@ -271,12 +271,12 @@ def replaced_mappings(path: str, overrides: Sequence[str], *, after: Sequence[st
 
     ``after`` has the overrides of an earlier command, whose values can be dropped too.
     """
-    values, _ = apply_overrides(config.load_yaml(find_recipe(path)), after)
+    values = preview_overrides(config.load_yaml(find_recipe(path)), after)
     notes = []
     for text, full in zip(overrides, expand_overrides(values, overrides), strict=True):
         key = text.partition("=")[0].removeprefix("sweep.")
         full_key = full.partition("=")[0].removeprefix("sweep.")
-        if full_key.startswith("jobs.") and not key.startswith(("jobs.", "budget.")):
+        if full_key.startswith(("jobs.", "benchmarks.")) and key not in (full_key, "budget.minutes"):
             notes.append(f"{key.removesuffix('+')} is short for {full_key.removesuffix('+')}")
         notes += describe_side_effects(values, full)
     return notes

@@ -13,7 +13,7 @@ from dataclasses import replace
 from tokenmill import config, storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.graph import lay_out
-from tokenmill.executors.inputs.finder import HOME
+from tokenmill.executors.inputs.finder import input_home
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.run_state import folders_of, read_run
 from tokenmill.recipes.begun import keep_begun_trainings
@@ -125,7 +125,7 @@ def _with_begun_installation(recipe: Recipe, overrides: Sequence[str], run_url: 
         if len(urls) != 1 or len(begun.get(name, ())) != 1 or f"inputs.{name}" in written:
             continue
         [before] = begun[name]
-        inner = urls[0].removeprefix(str(HOME))
+        inner = urls[0].removeprefix(str(input_home()))
         if before == urls[0] or not (inner.startswith("/configs/") and before.endswith(inner)):
             continue
         if os.path.exists(before):  # without recipes beside them, they are the user's own files

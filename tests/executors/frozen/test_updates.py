@@ -21,7 +21,7 @@ from tokenmill.executors.frozen.archives import PACKAGE
 from tokenmill.executors.frozen.snapshot import code_lines, read_frozen, snapshot_path
 from tokenmill.executors.frozen.updates import prepare_code, with_source_checks
 from tokenmill.executors.graph import lay_out
-from tokenmill.executors.run_state import recipe_status
+from tokenmill.executors.run_state import read_run, recipe_status
 
 ENTRY = """
 import subprocess, sys
@@ -127,6 +127,16 @@ def test_resume_keeps_the_code_until_it_is_updated(fake_slurm: object) -> None:
     assert re.search(r"takes today's code \(\S+word.py\). Tasks that are queued or running keep", message)
     assert seen() == {"fixed"}
     assert len(events()) == 2
+
+
+@pytest.mark.slow
+def test_a_changed_value_keeps_the_code_and_the_paths_of_shipped_inputs(fake_slurm: object) -> None:
+    tokenmill(*RUN, *ON_SLURM, "--set", "text=configs/data/rubrics/educational.txt")
+    before = read_run("run")["recipe"]["inputs"]
+    write_word("'new'")
+    tokenmill("resume", "run", "--set", "first.sharding.mode=whole")
+    assert read_run("run")["recipe"]["inputs"] == before
+    assert seen() == {"old"}
 
 
 def test_a_changed_module_of_a_finished_job_is_named_with_a_command_that_works() -> None:

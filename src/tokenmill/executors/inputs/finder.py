@@ -3,10 +3,12 @@
 import contextlib
 import dataclasses
 import functools
+import os
 import re
 import shlex
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +24,16 @@ from tokenmill.executors.job import Result
 from tokenmill.executors.latest import pinned
 from tokenmill.executors.run_state import folders_of
 
-__all__ = ["FETCH_RUN", "HOME", "InputFinder", "check_files", "input_url", "is_bare_name"]
+__all__ = [
+    "FETCH_RUN",
+    "HOME",
+    "InputFinder",
+    "check_files",
+    "input_home",
+    "input_url",
+    "is_bare_name",
+    "use_input_home",
+]
 
 HOME = (Path(tokenmill.__file__).parent / "configs").resolve().parent
 """Holds ``configs`` and ``slurm``: the checkout, reached through symlinks, or the installed package."""
@@ -30,6 +41,7 @@ FETCH_RUN = ".fetch"
 """Run folder of ``tokenmill fetch``, within the folder that it fills."""
 _JOB_OUTPUT_PREFIX = "input:"
 """Prefix of a path that another job of the recipe will write."""
+_input_home = ContextVar("input_home", default=HOME)
 
 
 def check_files(value: Any, place: Place) -> None:
@@ -56,11 +68,29 @@ def check_files(value: Any, place: Place) -> None:
         check(place)
 
 
+def input_home() -> Path:
+    """Return the installation in which shipped inputs, such as blocklists, are searched."""
+    return _input_home.get()
+
+
+@contextlib.contextmanager
+def use_input_home(folder: Path) -> Iterator[None]:
+    """Search shipped inputs in another installation, if it still exists.
+
+    Under frozen code, ``HOME`` is a temporary folder of one node, which no job may refer to.
+    """
+    token = _input_home.set(folder if os.path.isdir(folder / "configs") else HOME)
+    try:
+        yield
+    finally:
+        _input_home.reset(token)
+
+
 def input_url(url: str) -> str:
     """Absolute URL of a recipe input, relative to the working directory or else to the installation."""
     here = storage.absolute(url)
     if storage.is_local(url) and not Path(url).is_absolute() and not _has_files(here):
-        there = str(HOME / url)
+        there = str(input_home() / url)
         return there if _has_files(there) else here
     return here
 

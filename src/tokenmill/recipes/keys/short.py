@@ -25,7 +25,7 @@ from tokenmill.recipes.keys.options import OptionKey, find_job_keys, find_keys
 from tokenmill.recipes.overrides import RECIPE_KEYS
 from tokenmill.recipes.sweep.section import SweepOptions
 
-__all__ = ["expand_overrides", "find_model_input"]
+__all__ = ["expand_overrides", "find_model_input", "preview_overrides"]
 
 _MODEL_INPUTS = ("model", "checkpoint", "checkpoints")
 """A recipe keeps its own of these names, because the names and identities of its jobs follow from it."""
@@ -46,12 +46,22 @@ def expand_overrides(values: config.Values, overrides: Sequence[str]) -> list[st
         prefix = path[:1] if _is_swept(path) else ()
         full = prefix + _expand(values, path[len(prefix) :], text)
         expanded.append(text if full == path else _with_key(text, full))
-        # An override may add a block whose option a later one names. Its errors are reported when it is
-        # applied for good.
-        if len(full) > 1 and full[0] == "jobs" and full[1] in _section(values, "jobs"):
-            with contextlib.suppress(ConfigError):
-                values = config.override(values, expanded[-1:])
+        values = preview_overrides(values, expanded[-1:])  # it may add a block whose option a later one names
     return expanded
+
+
+def preview_overrides(values: config.Values, overrides: Sequence[str]) -> config.Values:
+    """Return a recipe file with the overrides of its own jobs and sections; errors are left to the loader.
+
+    Those of inputs, of a sweep, of its members and of other jobs that the loader adds are left out.
+    """
+    for text in overrides:
+        section, *rest = config.parse_override(text)[0]
+        is_added_job = section == "jobs" and rest and rest[0] not in _section(values, "jobs")
+        if section in values.mapping and section not in ("inputs", "sweep") and not is_added_job:
+            with contextlib.suppress(ConfigError):
+                values = config.override(values, [text])
+    return values
 
 
 def find_model_input(inputs: Collection[str]) -> str:
