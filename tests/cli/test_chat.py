@@ -152,6 +152,7 @@ def test_a_saved_conversation_continues_as_it_would_have(session, prompts, encod
     ("text", "message"),
     [
         ("/nothing", "unknown command"),
+        ("caf\udce9", "not valid Unicode"),
         ("/reset all", "takes no argument"),
         ("/set temprature 1", "did you mean 'temperature'"),
         *((f"/set temperature {value}", "temperature") for value in ("hot", "-1", "nan", "0,7")),
@@ -171,6 +172,22 @@ def test_a_refused_command_changes_nothing(session, prompts, text, message):
     with pytest.raises(TokenmillError, match=message):
         enter(session, text)
     assert (enter(session), session.options, len(prompts)) == (before, TextOptions(), 1)
+
+
+def test_half_an_emoji_is_saved_as_it_was_loaded(session):
+    Path("in").write_text(r'[{"role": "user", "content": "a\ud83d"}]')
+    assert enter(session, "/load in", "/save out", "/reset", "/load out") == ["a\ud83d"]
+
+
+def test_a_mistyped_force_replaces_no_file(session):
+    Path("d").write_text("mine")
+    enter(session, "a", "/save --forced")
+    assert Path("d").read_text() == "mine"
+
+
+def test_pasted_docstrings_keep_their_quotes(session):
+    code = '"""A."""\ndef f():\n    """B."""'
+    assert enter(session, code, f'"""\n{code}\n"""')[::2] == [code, code]
 
 
 def test_a_full_context_hides_the_oldest_turns_from_the_model_only(session, prompts, capsys):

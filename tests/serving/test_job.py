@@ -6,9 +6,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
 from tokenmill import recipes, storage
 from tokenmill.api.model_options import ModelLoadOptions
+from tokenmill.cli import app
 from tokenmill.cli.serve_job import JobOptions, arguments_of
 from tokenmill.errors import EndpointError
 from tokenmill.executors.job import Job, Shard, Task, TaskStopped
@@ -62,6 +64,14 @@ def test_a_server_that_ends_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyP
     task = start(tmp_path, "raise SystemExit('no model here')", monkeypatch)
     with pytest.raises(EndpointError, match=r"exit code 1(.|\n)*no model here"):
         run(ServeConfig(folder=str(tmp_path)), task)
+
+
+def test_a_dry_run_downloads_and_writes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("tokenmill.inference.loading.folder_of", lambda *_: pytest.fail("a download"))
+    words = ["serve", "owner/name", "--executor", "slurm", "--site", "example", "--dry-run"]
+    assert "#SBATCH" in CliRunner().invoke(app, words).output
+    assert not list(tmp_path.iterdir())
 
 
 def test_options_become_words_again() -> None:

@@ -112,6 +112,13 @@ def test_custom_tools_namespaces_and_verbosity_of_the_responses_api() -> None:
             assert client.post("/v1/responses", json={**body, "tools": [space | wrong]}).status_code == 400
 
 
+def test_verbosity_makes_no_second_system_message() -> None:
+    body = {"input": [{"role": "system", "content": "Rules."}, *ASKED], "text": {"verbosity": "low"}}
+    with served("qwen", "Hi") as (client, prompts):
+        assert client.post("/v1/responses", json=body).status_code == 200
+        assert "Rules.\n\nAnswer concisely." in prompts[-1]
+
+
 def test_the_responses_api_has_reasoning_text_and_calls_as_items() -> None:
     body = {
         "input": ASKED,

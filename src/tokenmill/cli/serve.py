@@ -86,7 +86,8 @@ def serve(
     hosts, origins = _items(server_options.allowed_hosts), _origins(server_options.allowed_origins)
     if job_options.check():
         _print_run_origin(model, output)
-        _download_for_nodes(model, model_options, output)
+        if not job_options.dry_run:
+            _download_for_nodes(model, model_options, output)
         words = [model, *arguments_of(server_options), *arguments_of(model_options)]
         submit(words, job_options.for_ranks(model_options.tp, model_options.device), output)
         return

@@ -10,7 +10,7 @@ a text or in a message are encoded as plain text, so that a user cannot forge an
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from tokenmill.errors import ContextLengthError
+from tokenmill.errors import ContextLengthError, InputError
 from tokenmill.tokens.chat.messages import Chat, Message
 from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -37,17 +37,32 @@ def prompt_ids(
     Raises:
         ContextLengthError: it is far beyond ``max_tokens``, as in ``check_text_length``.
         ConfigError: the model has no chat template.
-        InputError: a message is malformed, or the template would leave it out.
+        InputError: a text is not Unicode, a message is malformed, or the template would leave it out.
         FormatError: the chat template fails.
         MissingExtraError: the package jinja2 is not installed.
     """
     if isinstance(prompt, str):
+        _check_unicode(prompt)
         check_text_length(tokenizer, prompt, max_tokens)
         return text_ids(tokenizer, tokenizer.encode(prompt)) or tokenizer.special.prefix
     encoder = chat_encoder(tokenizer)
     text = encoder.render(_as_chat(prompt))
+    _check_unicode(text)
     _check_pieces(encoder.ids, text, max_tokens)
     return tuple(encoder.ids(text))
+
+
+def _check_unicode(text: str) -> None:
+    """Refuse lone surrogates, as which Python reads the bytes of a terminal or pipe that are not UTF-8."""
+    try:
+        text.encode()
+    except UnicodeEncodeError as error:
+        raise InputError(
+            "a prompt is not valid Unicode",
+            where="prompt",
+            got=repr(text[max(error.start - 10, 0) : error.start + 1]),
+            fix="set the terminal to UTF-8, or convert the text, as with iconv -f latin1 -t utf-8",
+        ) from error
 
 
 def check_text_length(tokenizer: Tokenizer, text: str, max_tokens: int) -> None:

@@ -72,7 +72,10 @@ def _unquote(text: str) -> str:
     """Return a text without triple quotes and blank lines around it; indentation stays."""
     text = text.rstrip()
     if text.startswith(_QUOTES) and text.endswith(_QUOTES):
-        text = text.removeprefix(_QUOTES).removesuffix(_QUOTES)
+        inner = text.removeprefix(_QUOTES).removesuffix(_QUOTES)
+        # Pasted Python may begin with one docstring and end with another.
+        if _QUOTES not in inner or inner.endswith("\n"):
+            text = inner
     return re.sub(r"^\s*\n", "", text).rstrip()
 
 
@@ -140,7 +143,7 @@ def _parse_path(text: str, command: str) -> str:
 
 
 def _save(session: ChatSession, arguments: str) -> None:
-    name = arguments.removeprefix("--force").removesuffix(" --force").strip()
+    name = re.sub(r"^--force(\s+|$)|\s+--force$", "", arguments)
     path = _parse_path(name or session.file, "/save")
     if not session.chat.messages:
         raise InputError("the conversation has no message yet", fix="write one first")

@@ -24,7 +24,7 @@ def dump_conversation(chat: Chat, options: TextOptions) -> bytes:
         "options": asdict(options),
     }
     text = json.dumps({key: value for key, value in row.items() if value}, ensure_ascii=False)
-    return f"{text}\n".encode()
+    return f"{text}\n".encode(errors="backslashreplace")  # a lone surrogate becomes its escape in JSON
 
 
 def read_conversation(path: str) -> tuple[Chat, Mapping[str, Any], list[str]]:

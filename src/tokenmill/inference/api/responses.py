@@ -120,7 +120,7 @@ class ResponsesRequest:
             choice = {"name": join_name(choice["namespace"], choice.get("name"))}
         return {
             **{name: getattr(self, name) for name in _AS_IN_CHAT},
-            "messages": [*self._messages()],
+            "messages": self._add_verbosity([*self._messages()]),
             "max_tokens": self.max_output_tokens,
             "logprobs": "message.output_text.logprobs" in self.include,
             "tools": [{"type": "function", "function": tool.function} for tool in read_tools(self.tools)],
@@ -141,12 +141,21 @@ class ResponsesRequest:
         unset |= {name for name in ("tools", "logprobs") if not body[name]}
         return {name: value for name, value in without_nulls(body).items() if name not in unset}
 
-    def _messages(self) -> Iterator[dict[str, Any]]:
+    def _add_verbosity(self, messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Add its instruction to the system message, since some templates refuse a second one."""
         verbosity = str(self.text.get("verbosity") or "medium")
         if verbosity not in _VERBOSITY:
             check_neutral("verbosity", verbosity)
-        if system := "\n\n".join(filter(None, (self.instructions, _VERBOSITY[verbosity]))):
-            yield {"role": "system", "content": system}
+        if not (instruction := _VERBOSITY[verbosity]) or not messages:
+            return messages
+        first, *rest = messages
+        if first["role"] in ("system", "developer"):
+            return [first | {"content": f"{first['content']}\n\n{instruction}"}, *rest]
+        return [{"role": "system", "content": instruction}, *messages]
+
+    def _messages(self) -> Iterator[dict[str, Any]]:
+        if self.instructions:
+            yield {"role": "system", "content": self.instructions}
         items = [ResponseItem(role="user", content=self.input)] if isinstance(self.input, str) else self.input
         for is_own, group in itertools.groupby(items, lambda item: item.is_own):
             turn = [*group]
