@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -437,7 +438,7 @@ def test_help_names_every_command_and_imports_none():
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.splitlines()[-1] == "[]"
-    commands = [line.split()[0] for line in done.stdout.partition("Commands:\n")[2].splitlines()[:-1]]
+    commands = re.findall(r"^  ([a-z]+)  ", done.stdout, re.MULTILINE)
     assert commands == list(cli.COMMANDS)
     assert cli.VERBS["gc"] == ("gc", cli.COMMANDS["gc"])
     for name in commands:
@@ -472,3 +473,10 @@ def test_a_run_that_lacks_a_package_says_so_before_it_begins(tmp_path):
     assert "error: the package torch is not installed\n  where: jobs.size, " in done.stderr
     assert done.stderr.endswith("fix: pip install 'tokenmill[train]'\n")
     assert not (tmp_path / "run" / "jobs").exists()
+
+
+def test_a_dry_run_of_a_server_shows_its_script(world):
+    (world / "model.gguf").touch()
+    result = invoke("serve", "model.gguf", "--executor", "slurm", "--site", "example", "--dry-run")
+    assert "#SBATCH" in result.stdout, result.output
+    assert not (world / "runs").exists()

@@ -5,6 +5,11 @@
 # size grows from four to eight million tokens, and the decay to 10 %, are our choice. Tensor parallel within a node,
 # pipeline parallel over four nodes with four interleaved chunks each (arXiv 2104.04473); the output layer costs the
 # last stage about one layer.
+#
+#     tokenmill run llama-70b --set inputs.tokens=runs/tokens:merge.tokens \
+#         --set inputs.heldout=runs/tokens:tokens.heldout --set jobs.train.config.vocab_size=0
+#
+# The last option fits the model to the vocabulary of the shards. On a cluster, add --executor slurm --site NAME.
 name: llama-70b
 
 inputs:
