@@ -4,21 +4,20 @@ import contextlib
 import itertools
 import sys
 from collections.abc import Callable
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tokenmill.api.model import Model
 from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.cli.command import Output, command
-from tokenmill.cli.conversation.commands import handle_input
-from tokenmill.cli.conversation.editor import open_editor
 from tokenmill.cli.conversation.screen import print_note
-from tokenmill.cli.conversation.session import ChatSession
 from tokenmill.cli.generate import ModelArgument, TemplateOption
 from tokenmill.errors import ConfigError, GangError, TokenmillError
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
 from tokenmill.tokens.chat.messages import Chat, Message, template_options
+
+if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
+    from tokenmill.cli.conversation.session import ChatSession
 
 __all__: list[str] = []
 
@@ -37,6 +36,9 @@ def chat(
     output: Output,
 ) -> None:
     """Talk to a model in the terminal; /help lists the commands. From a pipe, each line is a message."""
+    from tokenmill.api.model import Model
+    from tokenmill.cli.conversation.session import ChatSession
+
     first = Chat((Message("system", system),) if system else (), (), template_options(chat_template_kwargs))
     with model_options.open(model, output, max_rows=1) as (loaded, batcher):
         if not loaded.tokenizer.special.chat_template:
@@ -62,15 +64,19 @@ def chat(
             _answer_lines(session)
 
 
-def _talk(session: ChatSession, *, keeps_history: bool) -> None:
+def _talk(session: "ChatSession", *, keeps_history: bool) -> None:
+    from tokenmill.cli.conversation.editor import open_editor
+
     print_note(f"{session.model.name}: /help lists commands and keys, Ctrl-D ends")
     with open_editor(keeps_history=keeps_history) as read, contextlib.suppress(EOFError):
         while True:
             _take_turn(session, read)
 
 
-def _take_turn(session: ChatSession, read: Callable[[], str]) -> None:
+def _take_turn(session: "ChatSession", read: Callable[[], str]) -> None:
     """Handle one input; neither a mistake nor Ctrl-C loses the conversation."""
+    from tokenmill.cli.conversation.commands import handle_input
+
     try:
         print_note("")
         handle_input(session, read())
@@ -85,7 +91,7 @@ def _take_turn(session: ChatSession, read: Callable[[], str]) -> None:
         print_note("\n[stopped]")
 
 
-def _answer_lines(session: ChatSession) -> None:
+def _answer_lines(session: "ChatSession") -> None:
     """Answer each line of stdin. Lines are data here, so only two of them are commands."""
     print_note(f"{session.model.name}: each line is a message; /reset starts over, /exit ends")
     for line in itertools.takewhile(lambda line: line != "/exit", map(str.strip, sys.stdin)):
