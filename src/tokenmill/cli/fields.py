@@ -4,6 +4,7 @@ import ast
 import dataclasses
 import inspect
 import re
+import shlex
 import textwrap
 import typing
 from collections.abc import Callable
@@ -11,13 +12,25 @@ from typing import Annotated, Any
 
 import typer
 
-from tokenmill import moved
+from tokenmill import moved, recipes
 from tokenmill.cli.command import Output, command
-from tokenmill.config import load_entry, unknown
+from tokenmill.config import load_entry, nearest
 from tokenmill.custom import import_custom
 from tokenmill.data.filters.custom import find_class
-from tokenmill.data.pipeline import BLOCKS, BlockConfig
+from tokenmill.editing.docstrings import read_declarations, summarize
+from tokenmill.editing.keys import DescribedKey
+from tokenmill.editing.lookup import (
+    SECTIONS,
+    KeyListing,
+    list_block_kinds,
+    look_up_key,
+    look_up_part,
+    look_up_recipe,
+)
+from tokenmill.errors import ConfigError
+from tokenmill.executors.named_files import is_path
 from tokenmill.executors.ports import ports_of
+from tokenmill.html.units import printable
 from tokenmill.operations.tables import print_table
 from tokenmill.training.optimization.class_options import SCHEDULED, is_optimizer, options_of
 from tokenmill.values import added, changed
@@ -33,39 +46,96 @@ def fields(
         str,
         typer.Argument(
             metavar="[NAME]",
-            help="A kind of block, such as regex; a class of your own, such as mine.rules.Short; an "
-            "optimizer, such as torch.optim.SGD; or the entry of a job.",
+            help="A recipe; a section, such as resources; a kind of block, such as regex; a class of your "
+            "own, such as mine.rules.Short; an optimizer, such as torch.optim.SGD; or the entry of a job.",
+        ),
+    ] = "",
+    job: Annotated[
+        str,
+        typer.Argument(
+            metavar="[JOB]",
+            help="A job of the recipe NAME, a part such as train.schedule, or a word to find in its keys.",
         ),
     ] = "",
     *,
     output: Output,
 ) -> None:
-    """Show the options of a block, class or job, with types and defaults; without NAME list the blocks."""
-    kinds = {_kind(cls): cls for cls in typing.get_args(BlockConfig)}
+    """Show the options of a recipe's job, a block or a class, with defaults; without NAME list the blocks."""
+    kinds = list_block_kinds()
     if not name:
-        blocks = {kind: _summary(BLOCKS[cls]) for kind, cls in sorted(kinds.items())}
+        blocks = {kind: _summary(block) for kind, (_, block) in sorted(_load_blocks().items())}
         output.show(
             blocks, lambda: print_table(["block", "what it does"], [*blocks.items()]), "\n".join(blocks)
         )
-        return
+    elif job:
+        _show_keys(look_up_part(name, job), output)
+    elif name not in kinds and (is_path(name) or name in recipes.list_recipes()):
+        _show_keys(look_up_recipe(name), output)
+    else:
+        try:  # this comes first, since a package of the user may be called ``jobs``
+            _show_class(name, kinds, output)
+        except ConfigError:
+            if (listing := look_up_key(name)) is None:
+                raise
+            _show_keys(listing, output)
+
+
+def _show_keys(listing: KeyListing, output: Output) -> None:
+    rows = [dataclasses.asdict(key) for key in listing.keys]
+    output.show(rows, lambda: _print_keys(listing), "\n".join(key.name for key in listing.keys))
+
+
+def _print_keys(listing: KeyListing) -> None:
+    """Print each key as an override, first those that the recipe sets."""
+    print(printable(listing.title))
+    groups: dict[str, list[DescribedKey]] = {}
+    for key in sorted(listing.keys, key=lambda key: (not key.value, bool(key.part_of))):
+        heading = f"Defaults of {key.part_of}, once one of its keys is set" if key.part_of else "Defaults"
+        groups.setdefault("Set by the recipe" if key.value else heading, []).append(key)
+    for heading, keys in groups.items():
+        print(f"\n{printable(heading)}")
+        for key in keys:
+            default = f"; default {key.default}" if key.value and key.default else ""
+            print(printable(f"  {key.name}={key.value or key.default}  ({key.type}{default})"))
+            _print_meaning(key.meaning)
+    for note in listing.notes:
+        print("\n" + textwrap.fill(printable(note), 100, break_on_hyphens=False, break_long_words=False))
+
+
+def _show_class(name: str, kinds: list[str], output: Output) -> None:
+    """Show the fields of a block, a class or the config of an entry."""
     ports = ""
+    block = None
     if "." in name and name.rpartition(".")[2][0:1].isupper():  # a class; entries are functions
         cls = _find_class(name)
     elif "." in name:
         function, cls = load_entry(name, "tokenmill fields")
         ports = _describe_ports(function, cls)
     elif name in kinds:
-        cls = kinds[name]
+        cls, block = _load_blocks()[name]
     else:
-        raise unknown("kind of block", name, kinds, "tokenmill fields")
+        near = nearest(name, [*kinds, *recipes.list_recipes(), *SECTIONS])
+        raise ConfigError(
+            f"unknown kind of block, recipe, job or section {name!r}",
+            where="tokenmill fields",
+            expected=f"a name that `tokenmill fields` or `tokenmill recipes` lists, or {', '.join(SECTIONS)}",
+            fix=near or "search the keys of a recipe: " + shlex.join(["tokenmill", "fields", "RECIPE", name]),
+        )
     options = list(_arguments(cls) if is_optimizer(cls) else _fields(cls))
     successor = moved.current_name(name)
     deprecation = f"\n  Deprecated: use {successor}." if successor != name else ""
     output.show(
         options,
-        lambda: _print(f"{name}: {_summary(BLOCKS.get(cls, cls))}{deprecation}{ports}", options),
+        lambda: _print(f"{name}: {_summary(block or cls)}{deprecation}{ports}", options),
         "\n".join(one["name"] for one in options),
     )
+
+
+def _load_blocks() -> dict[str, tuple[type[Any], Any]]:
+    """Return the config class and the class of each block, by its kind."""
+    from tokenmill.data.pipeline import BLOCKS, BlockConfig  # deferred: it needs the extra ``data``
+
+    return {_kind(cls): (cls, BLOCKS[cls]) for cls in typing.get_args(BlockConfig)}
 
 
 def _find_class(name: str) -> type[Any]:
@@ -111,42 +181,25 @@ def _describe_ports(function: Callable[..., None], cls: type[Any]) -> str:
 
 
 def _summary(cls: Any) -> str:
-    """First paragraph of a docstring; empty if it is the signature that ``dataclass`` generates."""
     # an optimizer without a docstring would inherit that of torch's base class
-    text = inspect.cleandoc(cls.__doc__ or "") if is_optimizer(cls) else inspect.getdoc(cls)
-    summary = (text or "").split("\n\n")[0].replace("\n", " ")
-    return "" if summary.startswith(f"{cls.__name__}(") else summary
+    return "" if is_optimizer(cls) and not cls.__doc__ else summarize(cls)
 
 
 def _fields(cls: type[Any], prefix: str = "") -> typing.Iterator[dict[str, str]]:
     """Name, type, default and docstring of each field, from the source; nested dataclasses are flattened."""
     hints = typing.get_type_hints(cls)
-    for name, (statement, after) in _declarations(cls).items():
+    for name, (statement, meaning) in read_declarations(cls).items():
         if (name == _KIND and not prefix) or typing.get_origin(hints[name]) is typing.ClassVar:
             continue
         if dataclasses.is_dataclass(inner := hints[name]) and isinstance(inner, type):
             yield from _fields(inner, f"{prefix}{name}.")
             continue
-        docstring = after.value if isinstance(after, ast.Expr) else None
-        meaning = docstring.value if isinstance(docstring, ast.Constant) else ""
         yield {
             "name": f"{prefix}{name}",
             "type": ast.unparse(statement.annotation),
             "default": _default(statement.value),
-            "meaning": " ".join(str(meaning).split()),
+            "meaning": meaning,
         }
-
-
-def _declarations(cls: type[Any]) -> dict[str, tuple[ast.AnnAssign, ast.stmt | None]]:
-    """Field, also an inherited one -> the statement that declares it last, and the next statement."""
-    found = {}
-    for owner in filter(dataclasses.is_dataclass, reversed(cls.__mro__)):
-        body = ast.parse(textwrap.dedent(inspect.getsource(owner))).body[0]
-        statements = body.body if isinstance(body, ast.ClassDef) else []
-        for statement, after in zip(statements, [*statements[1:], None], strict=True):
-            if isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name):
-                found[statement.target.id] = (statement, after)
-    return found
 
 
 def _default(value: ast.expr | None) -> str:
@@ -161,5 +214,9 @@ def _print(title: str, options: list[dict[str, str]]) -> None:
     for option in options:
         default = f" = {option['default']}" if option["default"] else ", must be given"
         print(f"\n  {option['name']}: {option['type']}{default}")
-        if option["meaning"]:
-            print(textwrap.fill(option["meaning"], 100, initial_indent="      ", subsequent_indent="      "))
+        _print_meaning(option["meaning"])
+
+
+def _print_meaning(meaning: str) -> None:
+    if meaning:
+        print(textwrap.fill(meaning, 100, initial_indent="      ", subsequent_indent="      "))
