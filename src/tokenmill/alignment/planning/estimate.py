@@ -4,15 +4,27 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill.alignment.configs import ModelOptions, TuningConfig
+from tokenmill.alignment.planning.duration import estimate_duration
 from tokenmill.alignment.planning.fit import Fit, choose, gib, refusal, setup_of
 from tokenmill.alignment.planning.memory import Setup, host_bytes, import_bytes, layout_of, num_learning
 from tokenmill.alignment.planning.origins import importer_of, max_tokens_at, sizes_at
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.executors.planning.estimate import EstimateRequest, EstimateTable, JobEstimate, problem_text
+from tokenmill.executors.planning.estimate import (
+    Duration,
+    EstimateRequest,
+    EstimateTable,
+    JobEstimate,
+    problem_text,
+)
 from tokenmill.training.checkpointing.checkpointer import SavePolicy
 from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.planning.calibration import measure_hardware
-from tokenmill.training.planning.checkpoint_disk import CheckpointPlan, checkpoint_bytes, with_checkpoints
+from tokenmill.training.planning.checkpoint_disk import (
+    CheckpointPlan,
+    checkpoint_bytes,
+    weight_bytes,
+    with_checkpoints,
+)
 from tokenmill.training.planning.fitting import usable_bytes
 from tokenmill.training.planning.spec import MEASURED
 from tokenmill.training.planning.speed import speed_of
@@ -37,7 +49,9 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
     asked = setup_of(config, sizes, max_tokens=max_tokens, world_size=world_size, is_gpu=is_gpu)
     if hardware.name == MEASURED:
         hardware = measure_hardware(hardware, asked.dtype, config.num_threads, is_gpu=is_gpu)
-    estimate = _estimate_setup(asked, replace(request, hardware=hardware), key)
+    request = replace(request, hardware=hardware)
+    estimate = _estimate_setup(asked, request, key)
+    estimate = replace(estimate, duration=estimate_duration(config, asked, request), hardware=hardware.name)
     if not (isinstance(config, TuningConfig) and estimate.tables):
         return estimate
     num_moments = entry_of(asked.optimizer).max_moments
@@ -47,7 +61,20 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
         every_steps=config.checkpoint_every_steps,
         every_seconds=config.checkpoint_every_seconds,
     )
-    return with_checkpoints(estimate, plan)
+    is_whole = config.lora is None or config.lora.merge
+    written = weight_bytes(
+        sizes["checkpoint"].num_parameters if is_whole else num_learning(asked), asked.dtype
+    )
+    disk_bytes = written + _saved_bytes(plan, estimate.duration)
+    return replace(with_checkpoints(estimate, plan), model_bytes=written, disk_bytes=disk_bytes)
+
+
+def _saved_bytes(plan: CheckpointPlan, duration: Duration | None) -> int:
+    """Return the most bytes of checkpoints at one time; a short job ends before it has saved that many."""
+    if duration is None:
+        return plan.peak_bytes
+    by_clock = int(duration.seconds / plan.every_seconds) if plan.every_seconds else 0
+    return min(plan.peak_bytes, plan.num_bytes * (duration.num_steps // plan.every_steps + by_clock))
 
 
 def _estimate_setup(asked: Setup, request: EstimateRequest, max_tokens_key: str) -> JobEstimate:
