@@ -100,12 +100,12 @@ def submit(words: Sequence[str], options: JobOptions, output: Output) -> None:
     values = [f"jobs.serve.config={json.dumps(config)}", *(options.overrides or ())]
     placement = PlacementOptions(executor=options.executor, site=options.site)
     executor = make_executor(placement, run_dir, only_look=options.dry_run)
-    recipe = with_secrets(recipes.load_recipe("serve", values), executor)
+    recipe = recipes.load_recipe("serve", values)
     _refuse_other_server(run_dir, options.run_dir, recipe.jobs[0].config)
     if options.dry_run:
         show_plan(output, recipe, run_dir, executor)
         return
-    run_recipe(recipe, run_dir, executor, detach=True, on_change=lambda _: None)
+    run_recipe(with_secrets(recipe, executor), run_dir, executor, detach=True, on_change=lambda _: None)
     save_placement(run_dir, placement)
     url = _wait(run_dir, options.run_dir)
     address = urlsplit(url)
