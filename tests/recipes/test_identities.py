@@ -30,6 +30,9 @@ def identities(name, run_url, settings=(), edition=EDITION):
     has_budget = "\nbudget:" in Path(recipes.find_recipe(name)).read_text()
     overrides = ["budget.cpus=2"] if has_budget else []  # the default is this machine's number of cores
     values = config.load_yaml(file_of_edition(recipes.find_recipe(name), edition))
+    if name != "web" and "language_model" in values.mapping.get("inputs", ()):
+        # The released recipe required it, so its identities have a placeholder where a run has the path.
+        overrides.append("inputs.language_model=null")
     recipe = recipes.recipe_of_values(values, [*overrides, *settings], need_inputs=False, edition=edition)
     jobs = tuple(dataclasses.replace(job, config=portable(job.config)) for job in recipe.jobs)
     recipe = dataclasses.replace(recipe, jobs=jobs, inputs=portable(dict(recipe.inputs)))
