@@ -92,6 +92,10 @@ def nearest(word: str, known: Iterable[str]) -> str:
     """Return a hint that names the closest known words; it is empty if none is close."""
     names = list(known)
     close = difflib.get_close_matches(word.lower() if word.lower() in names else word, names, n=2)
+    longer = [name for name in names if len(word) > 2 and name.startswith(word)]
+    if len(longer) == 1 and longer[0] not in close:  # difflib finds a long name far from its abbreviation
+        likely = difflib.get_close_matches(word, close, cutoff=0.7)
+        close = [*likely[:1], *longer]
     return f"did you mean {' or '.join(repr(name) for name in close)}?" if close else ""
 
 

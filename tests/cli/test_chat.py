@@ -154,6 +154,7 @@ def test_a_saved_conversation_continues_as_it_would_have(session, prompts, encod
         ("/nothing", "unknown command"),
         ("caf\udce9", "not valid Unicode"),
         ("/reset all", "takes no argument"),
+        ("/set temp 1", "did you mean 'temperature'?"),
         ("/set temprature 1", "did you mean 'temperature'"),
         *((f"/set temperature {value}", "temperature") for value in ("hot", "-1", "nan", "0,7")),
         ("/set max_new_tokens 0", "max_new_tokens"),

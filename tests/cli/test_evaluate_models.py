@@ -173,7 +173,8 @@ def test_a_mistyped_subcommand_is_no_model(hub) -> None:
     assert "Did you mean 'leaderboard'" in invoke("evaluate", "leaderbord", "runs/a", code=2).output
     assert not hub.requests
     shown = invoke("evaluate", "--help").output
-    assert all(word in shown for word in ("MODEL...", "--suite", "leaderboard"))
+    assert all(word in shown for word in ("MODEL...", "--suite", "leaderboard", "evaluate compare"))
+    assert invoke("evaluate", "-h").output == shown
 
 
 def test_a_dry_run_asks_a_site_for_its_gpus() -> None:

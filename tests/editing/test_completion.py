@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from tokenmill import config, recipes
 from tokenmill.cli import COMMANDS, app
-from tokenmill.editing.completion import _find_short_keys, complete
+from tokenmill.editing.completion import _find_job_keys, _find_short_keys, complete
 from tokenmill.editing.keys import list_recipe_keys
 from tokenmill.editing.schemas import load_schema
 from tokenmill.editing.shells import split_line
@@ -67,6 +67,10 @@ def candidates(line):
         ("logs 'runs/first try' ", ["clean"]),
         ("fields own-model tr", ["train"]),
         ("run own-model --set jobs.tr", ["jobs.train."]),
+        ("run own-model --set train.time", ["train.time_seconds="]),
+        ("run own-model --set train.resources.cp", ["train.resources.cpus="]),
+        ("resume 'runs/first try' --set clean.time", ["clean.time_seconds="]),
+        ("evaluate a --suite h", ["high-signal"]),
         ("run own-model --set budget.", ["budget.minutes="]),
         ("run sft --set inputs.mo", ["inputs.model="]),
         ("run own-model --set learning_r", ["learning_rate="]),
@@ -96,6 +100,13 @@ def test_a_short_key_means_the_same_to_the_loader(name):
     keys = list_recipe_keys(load_schema("recipe"), config.load_yaml(recipes.find_recipe(name)).mapping)
     for short, key in _find_short_keys({key.name: key for key in keys}).items():
         assert recipes.full_overrides(name, [f"{short}=1"]) == [f"{key.name}=1"]
+
+
+@pytest.mark.slow
+def test_the_short_keys_of_a_job_mean_the_same_to_the_loader():
+    keys = list_recipe_keys(load_schema("recipe"), config.load_yaml(recipes.find_recipe("own-model")).mapping)
+    for short, key in _find_job_keys({key.name: key for key in keys}, "train.").items():
+        assert recipes.full_overrides("own-model", [f"{short}=1"]) == [f"{key.name}=1"]
 
 
 def test_no_extra_is_needed_and_no_command_is_imported():

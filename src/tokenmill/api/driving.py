@@ -17,7 +17,7 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.api.changes import changed_jobs
-from tokenmill.api.estimates import HardwareOption, check_estimates, fit_recipe
+from tokenmill.api.estimates import HardwareOption, check_estimates, find_excess_requests, fit_recipe
 from tokenmill.api.notifications import (
     Notifier,
     NotifyOptions,
@@ -134,6 +134,8 @@ def start_run(
     loaded = with_tracking(loaded, site_of(executor), run_dir)
     check_estimates(estimates)
     _print_outlook(loaded, estimates, output)
+    # These are no errors, since a QOS or a reservation may allow more than the partition does.
+    sys.stderr.writelines(f"warning: {line}\n" for line in find_excess_requests(loaded, run_dir, executor))
     is_here = not executor.queues
     if is_here:
         recipes.check_packages(loaded)

@@ -12,8 +12,10 @@ from tokenmill import config, recipes, storage
 from tokenmill.api.options import print_warning
 from tokenmill.checkpoint_index import list_steps
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.backends.capabilities import ChecksRequests
 from tokenmill.executors.graph import Node, lay_out, source_of
 from tokenmill.executors.job import Job, Recipe, Resources
+from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import input_files
 from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.estimate import (
@@ -32,7 +34,7 @@ from tokenmill.operations.tables import print_table
 from tokenmill.recipes.custom_layers import check_stored_layers
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.loading import read_draft
-from tokenmill.recipes.role_checks import check_job, estimate_job, is_planned
+from tokenmill.recipes.role_checks import check_job, estimate_import, estimate_job, is_planned
 
 __all__: list[str] = []
 
@@ -87,6 +89,23 @@ def estimate_jobs(
         if estimate := estimate_job(function, config.build(cls, job.config, job.name), request):
             by_job[job.name] = estimate
     return by_job
+
+
+def estimate_imports(recipe: Recipe, skipped: Collection[str]) -> dict[str, JobEstimate]:
+    """Return the size of each imported model, by the name of its job."""
+    origins = _origins(recipe, {})
+    found = {
+        job.name: estimate_import(job, origins[job.name]) for job in recipe.jobs if job.name not in skipped
+    }
+    return {name: estimate for name, estimate in found.items() if estimate}
+
+
+def find_excess_requests(recipe: Recipe, run_dir: str, executor: Executor) -> list[str]:
+    """Return a sentence for each limit of the cluster that jobs which are not complete exceed."""
+    if not isinstance(executor, ChecksRequests):
+        return []
+    complete = _complete(lay_out(recipe, storage.absolute(run_dir)))
+    return executor.check_requests([job for job in recipe.in_order() if job.name not in complete])
 
 
 def fit_recipe(
@@ -331,6 +350,7 @@ def _origins(recipe: Recipe, complete: Mapping[str, Node]) -> dict[str, dict[str
                 entry=jobs[name].entry,
                 config=jobs[name].config,
                 inputs=by_job[name],
+                gpus=jobs[name].resources.mean_gpus,
                 files=_lister(source, reference) if source else dict,
                 name=reference,
             )

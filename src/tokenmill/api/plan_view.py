@@ -10,7 +10,9 @@ from tokenmill import recipes, storage
 from tokenmill.api.changes import changed_jobs
 from tokenmill.api.estimates import (
     check_estimates,
+    estimate_imports,
     estimate_jobs,
+    find_excess_requests,
     fit_recipe,
     plain_estimates,
     print_estimates,
@@ -142,9 +144,9 @@ def show_plan(
     sizes = {preview.name: preview.size for preview in previews if preview.name not in skipped}
     shortages = describe_memory_shortages(recipe, sizes, executor)
     limits += slowdowns + shortages
-    summary = summarize_plan(recipe, previews, predicted, executor, storage.absolute(run_dir))
-    too_large = [each.removeprefix("warning: ") for each in shortages]
-    stops = (*summary.stops, *_check_packages(recipe, executor), *too_large)
+    estimates = estimate_imports(recipe, skipped) | predicted
+    summary = summarize_plan(recipe, previews, estimates, executor, storage.absolute(run_dir))
+    stops = (*summary.stops, *_find_other_stops(recipe, run_dir, executor, shortages))
     summary = replace(summary, stops=stops, warnings=(*summary.warnings, *view.take_warnings(), *slowdowns))
     jobs = [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
     value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": jobs}
@@ -172,6 +174,14 @@ def show_plan(
     return RunPlan(
         jobs=by_name, estimates=value["outlooks"], core_hours=hours, cost=cost, summary=value["summary"]
     )
+
+
+def _find_other_stops(
+    recipe: Recipe, run_dir: str, executor: Executor, shortages: Sequence[str]
+) -> list[str]:
+    """Return the missing packages, and the requests for more memory or time than there is."""
+    too_large = [each.removeprefix("warning: ") for each in shortages]
+    return [*_check_packages(recipe, executor), *too_large, *find_excess_requests(recipe, run_dir, executor)]
 
 
 def _check_packages(recipe: Recipe, executor: Executor) -> list[str]:

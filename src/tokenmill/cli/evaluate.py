@@ -68,7 +68,7 @@ class _EvaluateGroup(TyperGroup):
         return word in self.commands or is_typo
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        is_default = args not in ([], ["--help"]) and not self.is_subcommand(args[0])
+        is_default = args not in ([], ["--help"], ["-h"]) and not self.is_subcommand(args[0])
         return super().parse_args(ctx, [_MODELS, *args] if is_default else args)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:

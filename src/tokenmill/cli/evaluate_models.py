@@ -34,7 +34,12 @@ def evaluate_models(
     telling: NotifyOptions,
     output: Output,
 ) -> None:
-    """Score models on a suite or on benchmarks, which are fetched once; the same command continues."""
+    """Score models on a suite or on benchmarks, which are fetched once; the same command continues.
+
+    To compare two runs that are scored: tokenmill evaluate compare RUN_A RUN_B
+
+    For their training curves and options side by side: tokenmill ui RUN_A RUN_B
+    """
     places = name_models(models)
     if not options.dry_run:
         serve_torchrun_rank(placement, options.run_dir or default_run_dir(places, benchmarks.section()))

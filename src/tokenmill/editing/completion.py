@@ -172,7 +172,7 @@ def _find_overrides(typed: str, line: _Line) -> list[CompletedWord]:
     keys |= _find_common_spellings(keys)
     name, equals, value = typed.partition("=")
     if not any(f"{full}=".startswith(name + equals) for full in keys):
-        keys = _find_short_keys(keys)
+        keys = _find_job_keys(keys, name) if "." in name else _find_short_keys(keys)
     if not equals:
         innermost = keys.keys() - {full.rpartition(".")[0] for full in keys}
         rests = [f"{full}="[len(typed) :] for full in innermost if full.startswith(typed)]
@@ -202,6 +202,15 @@ def _find_short_keys(keys: dict[str, DescribedKey]) -> dict[str, DescribedKey]:
         last["learning_rate"] = last["peak_learning_rate"]
     first = {name.split(".")[1]: key for name, key in keys.items() if name.startswith(("inputs.", "budget."))}
     return {name: key for name, key in last.items() if counts[name] == 1} | first
+
+
+def _find_job_keys(keys: dict[str, DescribedKey], typed: str) -> dict[str, DescribedKey]:
+    """Return the keys of the job that a text begins with, as JOB.OPTION and as JOB.SECTION.OPTION."""
+    job = typed.partition(".")[0]
+    own = {name: key for name, key in keys.items() if name.startswith(f"jobs.{job}.")}
+    short = {f"{job}.{name}": key for name, key in _find_short_keys(own).items()}
+    short.pop(f"{job}.gpus", None)  # --set refuses it for a gang, where it would be misread
+    return short | {name.removeprefix("jobs."): key for name, key in own.items()}
 
 
 def _first_argument(line: _Line) -> str:

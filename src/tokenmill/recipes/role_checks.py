@@ -4,22 +4,24 @@ The checks are imported only for a job that needs them, since those of alignment
 """
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from tokenmill.errors import ConfigError
+from tokenmill.executors.job import Job
 from tokenmill.executors.planning.estimate import (
     Checker,
     EstimateRequest,
     Findings,
+    InputOrigin,
     JobEstimate,
     checker_of,
     estimator_of,
 )
-from tokenmill.executors.ports import ONLY, entry_name, ports_of, role_of
+from tokenmill.executors.ports import ONLY, entry_name, ports_of, role_of, role_of_entry
 from tokenmill.values import unknown
 
-__all__ = ["check_job", "estimate_job", "is_planned"]
+__all__ = ["check_job", "estimate_import", "estimate_job", "is_planned"]
 
 _Entry = Callable[..., None]
 
@@ -58,6 +60,20 @@ def estimate_job(function: _Entry, config: Any, request: Callable[[], EstimateRe
 
     trainer = as_trainer_config(_options_of(function, config))
     return estimate_training(trainer, request(), key=role_of(function).options_key) if trainer else None
+
+
+def estimate_import(job: Job, origins: Mapping[str, InputOrigin]) -> JobEstimate | None:
+    """Return the size of an imported model, which has the job's dtype and not that of its source."""
+    role = role_of_entry(job.entry)
+    if role.name != "import":
+        return None
+    from tokenmill.models.origins import model_at
+
+    model = model_at(origins.get(role.model_from))
+    if model is None or model.config is None:
+        return None
+    num_bytes = model.config.num_parameters * (2 if job.config.get("dtype") == "bfloat16" else 4)
+    return JobEstimate(tables=(), values={}, model_bytes=num_bytes, disk_bytes=num_bytes)
 
 
 def _role_checker(function: _Entry) -> Checker | None:

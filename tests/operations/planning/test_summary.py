@@ -15,7 +15,10 @@ from typer.testing import CliRunner
 from tokenmill import recipes, storage
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.cli import app
+from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.control.preview import preview_recipe
+from tokenmill.executors.frozen.snapshot import Snapshot, estimate_snapshot_bytes
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.training_status import TrainingStatus
 from tokenmill.operations.goodput import Attempt, AttemptHistory
@@ -140,7 +143,8 @@ def test_jobs_take_turns_here_but_not_on_a_cluster(options: tuple[str, ...], sec
     found = summary(*DATA, *options)
     assert found["seconds"] == pytest.approx(seconds, rel=0.02)
     assert found["core_hours"] == pytest.approx(3000 / 3600, rel=0.02)
-    assert found["disk_bytes"] == pytest.approx(150e6, rel=0.02)
+    code_bytes = estimate_snapshot_bytes("run") if options == SLURM else 0
+    assert found["disk_bytes"] == pytest.approx(150e6 + code_bytes, rel=0.02)
 
 
 def test_a_sweep_takes_the_budget_of_each_member() -> None:
@@ -202,3 +206,67 @@ def test_only_the_rest_of_a_run_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     attempt = Attempt(name="a", launch="l", outcome="lost", started=0, status=status)
     monkeypatch.setattr(AttemptHistory, "poll", lambda _: [attempt])
     assert summary(*DATA)["seconds"] == pytest.approx(600, rel=0.02)
+
+
+def overrides_in(message: str) -> list[str]:
+    return message[message.index("--set") :].split()
+
+
+def bytes_in(folder: str) -> int:
+    return sum(path.stat().st_size for path in Path(folder).rglob("*") if path.is_file())
+
+
+@pytest.mark.usefixtures("fake_slurm")
+def test_a_time_beyond_the_partition_would_stop_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ClusterFacts, "partitions", {"short": {"Default": "YES", "MaxTime": "00:05:00"}})
+    monkeypatch.setattr("tokenmill.api.driving.drive_run", lambda *_: None)
+    write_recipe(["a", "b"])
+    [stop] = summary(*DATA, *SLURM)["stops"]
+    assert stop.startswith("a and 1 more: the time limit is 60 min, but partition short allows 5 min")
+    assert stop in CliRunner().invoke(app, ["run", *DATA, *SLURM]).stderr
+    assert not summary(*DATA, *SLURM, *overrides_in(stop))["stops"]
+
+    Path("site.yaml").write_text('flags: {time: "6"}')
+    assert 'flags: {time: "5"}' in summary(*DATA, *SLURM)["stops"][0]
+    Path("site.yaml").write_text('flags: {time: "5"}')
+    assert not summary(*DATA, *SLURM)["stops"]
+
+
+def test_minutes_hold_only_on_the_gpus_that_they_are_measured_for() -> None:
+    command = ("plan", *OWN, *SLURM, "--set=jobs.train.resources+={tasks: 4, gpus: 1}")
+    before = json.loads(piped(*command, "--json"))
+    fix = overrides_in(before["summary"]["warnings"][0])
+    after = json.loads(piped(*command, *fix, "--json"))
+    for plan in (before, after):
+        seconds = plan["outlooks"]["train"]["run"]["seconds"]
+        assert plan["summary"]["longest_seconds"] == pytest.approx(seconds, abs=3)
+    assert before["summary"]["longest_seconds"] < 60
+    assert after["summary"]["longest_seconds"] == pytest.approx(600, rel=0.05)
+    assert not after["summary"]["warnings"]
+
+
+def test_frozen_code_is_counted_once() -> None:
+    before = summary(*DATA, *SLURM)["disk_bytes"]
+    Snapshot([], Site(name="mine")).store(storage.absolute("run"))
+    counted = before - summary(*DATA, *SLURM)["disk_bytes"]
+    assert 0.5 < counted / bytes_in("run/code") < 3  # it depends on the bytecode that Python has cached
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_an_imported_model_has_the_size_of_its_new_dtype(dtype: str) -> None:
+    transformers = pytest.importorskip("transformers")
+    sizes = transformers.LlamaConfig(
+        hidden_size=64, intermediate_size=64, num_hidden_layers=1, num_attention_heads=2
+    )
+    transformers.LlamaForCausalLM(sizes).bfloat16().save_pretrained("model")
+    job = {
+        "entry": "tokenmill.training.checkpointing.pretrained.run_import",
+        "inputs": {"model": "model"},
+        "config": {"dtype": dtype},
+        "sharding": {"mode": "whole"},
+    }
+    Path("data.yaml").write_text(json.dumps({"name": "a", "inputs": {"model": "model"}, "jobs": {"a": job}}))
+    planned = summary(*DATA)["disk_bytes"]
+    piped("run", *DATA, "--executor=local", "--quiet")
+    assert planned == pytest.approx(bytes_in("run/jobs"), rel=0.05)

@@ -13,6 +13,7 @@ from tokenmill.api.placement import _EXECUTORS
 from tokenmill.cli import COMMANDS, app
 from tokenmill.data.pipeline import BlockConfig
 from tokenmill.editing.lookup import SECTIONS
+from tokenmill.evaluation.tasks.suites import SUITES
 from tokenmill.executors.control.controller import KINDS
 
 _COMMON_OPTIONS = ("--json", "--quiet", "--debug")
@@ -32,6 +33,7 @@ _SOURCES: dict[str, str | list[str]] = {
     "hardware": "hardware",
     "simulate": "scenario",
     "executor": list(_EXECUTORS),
+    "suite": list(SUITES),
     "controller": list(KINDS),
 }
 """The completion of a parameter, by its name or by that of its command and its own."""

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
+from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch
 
 if TYPE_CHECKING:
@@ -15,7 +16,15 @@ if TYPE_CHECKING:
     from tokenmill.executors.backends.slurm.site import Site
     from tokenmill.executors.frozen.launches import LaunchCode
 
-__all__ = ["ChecksMachine", "DescribesQueue", "FreezesCode", "HasSite", "KeepsQueueView", "RunsControllers"]
+__all__ = [
+    "ChecksMachine",
+    "ChecksRequests",
+    "DescribesQueue",
+    "FreezesCode",
+    "HasSite",
+    "KeepsQueueView",
+    "RunsControllers",
+]
 
 
 @runtime_checkable
@@ -24,6 +33,14 @@ class ChecksMachine(Protocol):
 
     def check(self) -> None:
         """Raise a ``TokenmillError`` if one is missing; it is called before anything is written."""
+
+
+@runtime_checkable
+class ChecksRequests(Protocol):
+    """An executor that knows before a submission which requests are beyond its cluster's limits."""
+
+    def check_requests(self, jobs: Sequence[Job]) -> list[str]:
+        """Return a sentence with a fix for each limit that would keep some of the jobs from starting."""
 
 
 @runtime_checkable

@@ -38,6 +38,7 @@ __all__ = [
     "can_freeze",
     "code_lines",
     "current_url",
+    "estimate_snapshot_bytes",
     "read_frozen",
     "site_folders",
     "snapshot_path",
@@ -170,6 +171,14 @@ def site_folders(site: Site) -> list[str]:
 def can_freeze(run_url: str) -> bool:
     """Whether a run's folder can be named in ``PYTHONPATH``, which has no escape for its separator."""
     return storage.is_local(run_url) and ":" not in str(storage.local_path(run_url))
+
+
+def estimate_snapshot_bytes(run_url: str) -> int:
+    """Return the bytes that a first snapshot adds to a run; 0 if the run has one, or gets none."""
+    if not can_freeze(run_url) or storage.exists(current_url(run_url)):
+        return 0
+    # Packing takes seconds, and the bytecode adds about as much as the compression saves.
+    return sum(len(file.data) for file in tokenmill_files().values())
 
 
 def current_url(run_url: str) -> str:

@@ -57,6 +57,8 @@ class InputOrigin:
     """Lists a recipe input, or the output of a complete job: logical name -> URL."""
     name: str = ""
     """The input as the recipe names it, for messages."""
+    gpus: float = 0.0
+    """GPUs per task of the job."""
 
     @functools.cached_property
     def role(self) -> EntryRole:

@@ -94,7 +94,7 @@ def estimate_needs(
         estimate = estimates.get(job.name, JobEstimate(tables=(), values={}))
         model_bytes[job.name] = estimate.model_bytes
         disk_bytes = estimate.disk_bytes or _written_bytes(job, preview, references)
-        if role_of_entry(job.entry).name in _COPYING_ROLES:
+        if role_of_entry(job.entry).name in _COPYING_ROLES and not estimate.model_bytes:
             parent = job.inputs.get("checkpoint", "").partition(".")[0]
             disk_bytes = model_bytes[job.name] = model_bytes.get(parent, preview.size.input_bytes)
         duration = _find_duration(job, preview, estimate)

@@ -5,9 +5,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from tokenmill.errors import SubmissionError
-from tokenmill.executors.backends.capabilities import HasSite
+from tokenmill.executors.backends.capabilities import FreezesCode, HasSite
 from tokenmill.executors.backends.gpus import GpuPool
 from tokenmill.executors.control.preview import JobPreview
+from tokenmill.executors.frozen.snapshot import estimate_snapshot_bytes
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate, problem_text
@@ -73,6 +74,8 @@ def summarize_plan(
     site = executor.site if isinstance(executor, HasSite) else None
     cost = core_hours * site.core_hour_cost + gpu_hours * site.gpu_hour_cost if site else 0.0
     disk_bytes = round(sum(each.disk_bytes for each in needs.values()))
+    if needs and isinstance(executor, FreezesCode):
+        disk_bytes += estimate_snapshot_bytes(run_url)
     disk = stat_file_system(run_url)
     free_bytes = disk.f_bavail * disk.f_frsize if disk else None
     stops, warnings = _find_obstacles(needs, estimates, machine)

@@ -19,6 +19,7 @@ from tokenmill.tokens.special import END_TOKEN
 from tokenmill.training.custom.trial import measure_losses
 from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY
 from tokenmill.training.optimization.table import check_optimizer
+from tokenmill.training.planning.duration import describe_unused_budget
 from tokenmill.training.planning.refusal import layout_refusal
 from tokenmill.training.planning.sizing import INPUT as SIZE
 from tokenmill.training.planning.sizing import is_open
@@ -103,15 +104,14 @@ def check_training(
     # A job that reads documents gets indices, not shards. Their tokenizer is known only from their job.
     made = [name for name in names if name in origins and (origins[name].job or not tokenizer_input)]
     found = [(name, each) for name in made for each in shards_at(origins[name])]
-    name = tokenizer_input or "tokenizer"
-    if name not in names and (own := tokenizer_at(origins.get(name), end_token)):
-        found.append((name, own))
+    found += _find_own_tokenizer(request, tokenizer_input or "tokenizer", list(names), end_token)
     check_same(found, job=request.job)
     start = model_at(origins.get("checkpoint"))
     if config.start == "state" and "checkpoint" in origins:
         _check_state(origins["checkpoint"], prefix)
     warnings = _check_tokenizer(config, found, start, request.job) if start else ()
     warnings += _check_classes(config, found[0][1].size if found else 0, request.job)
+    warnings += describe_unused_budget(request, config.device)
     if found:
         _check_vocabulary(config, found[0][1], start, prefix)
     if SIZE in origins and SIZE not in names:  # another job chooses model and batch
@@ -172,6 +172,14 @@ def _check_rules(
     warnings = matcher.review(has_new_tokens=has_new_tokens, prefix=prefix)
     matcher.check({}, is_strict=True)
     return tuple(warnings)
+
+
+def _find_own_tokenizer(
+    request: EstimateRequest, name: str, data_inputs: Sequence[str], end_token: str
+) -> list[tuple[str, Vocabulary]]:
+    """Return the tokenizer of the input with this name, unless that input holds data."""
+    own = None if name in data_inputs else tokenizer_at(request.origins.get(name), end_token)
+    return [(name, own)] if own else []
 
 
 def _check_state(origin: InputOrigin, prefix: str) -> None:

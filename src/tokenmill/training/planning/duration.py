@@ -4,12 +4,12 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.executors.planning.estimate import Duration, EstimateRequest, InputOrigin
-from tokenmill.training.planning.size_choice import MEASURED_SPEED, max_threads, typical_flops
+from tokenmill.training.planning.size_choice import MEASURED_SPEED, max_threads, typical_flops, uses_gpu_here
 from tokenmill.training.planning.sizing import INPUT, expected_at
 from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.planning.spec import TrainingSpec
 
-__all__ = ["estimate_duration"]
+__all__ = ["describe_unused_budget", "estimate_duration"]
 
 
 def estimate_duration(
@@ -19,8 +19,7 @@ def estimate_duration(
     flops = num_tokens * spec.model.flops_per_token(spec.batches.seq_len, is_causal=True)
     num_threads = spec.num_threads
     origin = request.origins.get(INPUT)
-    sizing = origin.build_options() if origin and origin.role.name == "size" else None
-    if origin and isinstance(sizing, SizingConfig) and sizing.dial == "minutes":
+    if origin and (sizing := _find_minutes(origin)) and not _list_corrections(origin, sizing, request):
         if speed := _read_measured_speed(origin, spec):
             return Duration(seconds=num_tokens / speed, basis="measured", num_threads=num_threads)
         if not origin.files():
@@ -31,6 +30,32 @@ def estimate_duration(
         request.hardware, spec.dtype, num_threads, is_gpu=request.gpus > 0
     )
     return Duration(seconds=flops / rate, num_threads=num_threads) if rate else None
+
+
+def describe_unused_budget(request: EstimateRequest, device: str) -> tuple[str, ...]:
+    """Return a warning if a budget of minutes will be measured for other devices than the training's GPUs."""
+    origin = request.origins.get(INPUT)
+    if device == "cpu" or not origin or origin.files() or not (sizing := _find_minutes(origin)):
+        return ()
+    fix = " ".join(f"--set {each}" for each in _list_corrections(origin, sizing, request))
+    problem = f"it will not take its {sizing.minutes:g} min, since {origin.job} measures for other devices"
+    return (f"{problem}: {fix}",) if fix else ()
+
+
+def _find_minutes(origin: InputOrigin) -> SizingConfig | None:
+    """Return the options of a sizing job whose budget is in minutes."""
+    sizing = origin.build_options() if origin.role.name == "size" else None
+    return sizing if isinstance(sizing, SizingConfig) and sizing.dial == "minutes" else None
+
+
+def _list_corrections(origin: InputOrigin, sizing: SizingConfig, request: EstimateRequest) -> list[str]:
+    """Return the overrides that a sizing job lacks to measure for the GPUs of its training."""
+    if not request.gpus or sizing.device == "cpu":
+        return []
+    overrides = [] if origin.gpus or uses_gpu_here(sizing) else [f"jobs.{origin.job}.resources.gpus=1"]
+    if sizing.num_ranks != request.num_tasks:
+        overrides.append(f"{origin.option_key('num_ranks')}={request.num_tasks}")
+    return overrides
 
 
 def _read_measured_speed(origin: InputOrigin, spec: TrainingSpec) -> float:

@@ -81,6 +81,7 @@ def estimate_training(
     estimate = replace(estimate, values={**estimate.values, **chosen})
     if run := estimate.values.get("run"):
         estimate = replace(estimate, duration=estimate_duration(spec, request, run["tokens"], run["seconds"]))
+        estimate = _with_time_of_budget(estimate, request.num_tasks)
     if isinstance(config, TrainerConfig):
         step_seconds = estimate.values.get("asked", {}).get("step_seconds")
         estimate = with_checkpoints(estimate, _checkpoint_plan(config, spec, step_seconds))
@@ -96,6 +97,23 @@ def estimate_training(
     if estimate.is_certain and (error := layout_refusal(spec, request.num_tasks, key=key)):
         return replace(estimate, problem=problem_text(error), error=error)
     return estimate
+
+
+def _with_time_of_budget(estimate: JobEstimate, num_ranks: int) -> JobEstimate:
+    """Replace the totals that the hardware's description gives, if a measurement decides the time."""
+    run = estimate.values["run"]
+    if estimate.duration is None or run["seconds"] in (None, estimate.duration.seconds):
+        return estimate
+    seconds = estimate.duration.seconds
+    hours = seconds * num_ranks / 3600
+    cells = dict.fromkeys(("GPU-hours", "rank-hours"), _number(hours))
+    cells["time of the run"] = f"{_seconds(seconds)}; the budget and a measured speed decide the steps"
+    tables = tuple(
+        replace(table, rows=tuple((row[0], cells[row[0]]) if row[0] in cells else row for row in table.rows))
+        for table in estimate.tables
+    )
+    totals = {**run, "seconds": seconds, "rank_hours": hours}
+    return replace(estimate, tables=tables, values={**estimate.values, "run": totals})
 
 
 def _checkpoint_plan(config: TrainerConfig, spec: TrainingSpec, step_seconds: float | None) -> CheckpointPlan:

@@ -35,6 +35,7 @@ __all__ = [
     "max_threads",
     "stored_size",
     "typical_flops",
+    "uses_gpu_here",
     "write_size",
 ]
 
@@ -175,8 +176,13 @@ def guess_flops(config: SizingConfig) -> float:
         return config.flops
     if config.gpu_hours:
         return config.gpu_hours * 3600 * _GPU_SHARE * _peak_flops(config)
-    is_gpu = config.device == "cuda" or (config.device == "auto" and bool(visible_gpus()))
+    is_gpu = uses_gpu_here(config)
     return _seconds(config) * config.num_ranks * (_GPU_FLOPS if is_gpu else _CORE_FLOPS * max_threads(config))
+
+
+def uses_gpu_here(config: SizingConfig) -> bool:
+    """Return whether the speed would be measured on a GPU, if the job ran on this machine."""
+    return config.device == "cuda" or (config.device == "auto" and bool(visible_gpus()))
 
 
 def typical_flops(hardware: Hardware, dtype: str, num_threads: int, *, is_gpu: bool) -> float:

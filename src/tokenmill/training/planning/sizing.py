@@ -130,7 +130,7 @@ def planned(
     """Return a training as ``sized`` will complete it, and the assumptions; None if that is not known yet.
 
     Without ``num_ranks`` the microbatch is not fitted to the ranks. If the training ``has_gpus``, minutes
-    are taken to be measured on one.
+    are taken to be measured on one, provided that the sizing job gets one.
 
     Raises:
         ConfigError: the job that chooses the sizes would be refused.
@@ -152,7 +152,7 @@ def planned(
 
 def expected_at(origin: InputOrigin, sizing: SizingConfig, *, has_gpus: bool) -> ExpectedTraining:
     """Return the training that a sizing job with these options is expected to choose."""
-    if has_gpus and sizing.device == "auto":
+    if has_gpus and origin.gpus and sizing.device == "auto":
         sizing = replace(sizing, device="cuda")
     known = next((each.size for each in shards_at(origin.inputs.get("tokens"), max_read=1)), 0)
     return expected_training(sizing, known or vocab_size_for(guess_flops(sizing)))

@@ -49,9 +49,10 @@ from tokenmill.executors.backends.slurm.script import (
 from tokenmill.executors.backends.slurm.shape import count_needed_nodes, find_partitions, with_shape
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.backends.slurm.states import ends_of, obstacle_of, ran_out_of_memory
+from tokenmill.executors.backends.slurm.time_limits import describe_excess_time
 from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.frozen.launches import LaunchCode
-from tokenmill.executors.job import Resources
+from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import Launch, Obstacle, record_intent
 from tokenmill.executors.ledger import JobFolder
 
@@ -105,6 +106,10 @@ class SlurmExecutor:
     def bounded(self, resources: Resources) -> Resources:
         """As ``Scheduler.bounded``."""
         return limits.bounded(resources, self.site, self._cluster)
+
+    def check_requests(self, jobs: Sequence[Job]) -> list[str]:
+        """As ``ChecksRequests.check_requests``."""
+        return describe_excess_time(jobs, self.site, self._cluster)
 
     def obstacle(self, launch: Launch) -> Obstacle | None:
         """As ``Scheduler.obstacle``."""

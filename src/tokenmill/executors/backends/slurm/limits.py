@@ -192,6 +192,11 @@ def _with_site_time(resources: Resources, site: Site) -> Resources:
     return replace(resources, time_seconds=int(seconds), max_time_seconds=int(seconds))
 
 
+def allowed_seconds(resources: Resources, site: Site, cluster: ClusterFacts) -> float:
+    """Return the longest time limit that all parts of a job may have; infinite if none is reported."""
+    return min(_limits(part, site, cluster).seconds for part in parts_of(resources))
+
+
 def bounded(resources: Resources, site: Site, cluster: ClusterFacts) -> Resources:
     """The resources, with their growth after failures capped at the site's limits.
 

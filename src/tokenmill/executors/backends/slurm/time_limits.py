@@ -1,0 +1,42 @@
+"""Finds the jobs that ask for more time than their partition or QOS allows, before they are submitted."""
+
+import shlex
+from collections.abc import Sequence
+
+from tokenmill.executors.backends.slurm.limits import ClusterFacts, allowed_seconds, fitted
+from tokenmill.executors.backends.slurm.shape import find_partitions
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.job import Job
+
+__all__ = ["describe_excess_time"]
+
+_MAX_OVERRIDES = 3
+"""For more jobs, one line in the site's file is the shorter fix."""
+
+
+def describe_excess_time(jobs: Sequence[Job], site: Site, cluster: ClusterFacts) -> list[str]:
+    """Return a sentence with a fix for each limit that some of the jobs exceed."""
+    by_limit: dict[tuple[str, int], dict[str, int]] = {}
+    for job in jobs:
+        asked = fitted(job.resources, site, cluster).time_seconds
+        allowed = allowed_seconds(job.resources, site, cluster)
+        if asked > allowed:
+            partitions = find_partitions(job.resources, site, cluster)
+            by_limit.setdefault((partitions, int(allowed)), {})[job.name] = asked
+    lines = []
+    for (partitions, seconds), requests in by_limit.items():
+        first, *others = requests
+        more = f" and {len(others)} more" if others else ""
+        lines.append(
+            f"{first}{more}: the time limit is {-(-requests[first] // 60)} min, but partition {partitions} "
+            f"allows {seconds // 60} min: {_describe_fix(list(requests), seconds, site)}"
+        )
+    return lines
+
+
+def _describe_fix(names: Sequence[str], seconds: int, site: Site) -> str:
+    # The site's flag replaces a job's own time. It also reaches the jobs that the loader adds, such as
+    # import-model, which --set does not know.
+    if "time" in site.flags or len(names) > _MAX_OVERRIDES or any("-" in name for name in names):
+        return f'write flags: {{time: "{seconds // 60}"}} or another partition in site {site.name}'
+    return " ".join(f"--set {shlex.quote(f'jobs.{name}.resources.time_seconds={seconds}')}" for name in names)
