@@ -5,6 +5,7 @@
 #     tokenmill run sft --run-dir runs/sft --set inputs.model=MODEL --set inputs.conversations=ROWS
 #     tokenmill chat runs/sft
 #
+# - Your own schedule: --set learning_rate=1e-4, and --set num_epochs=3 or --set num_steps=100
 # - A model without a chat template: --set jobs.examples.config.chat_template=plain
 # - On GPUs: --set 'jobs.sft.resources+={tasks: 8, gpus: 1}'
 # - LoRA: --set jobs.sft.config.lora.rank=16

@@ -1,7 +1,9 @@
 """The default run folder, and resume --set."""
 
 import json
+import re
 import shlex
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -118,3 +120,31 @@ def test_words_that_are_no_commands():
     assert "`tokenmill recipes sft`" in invoke("finetune", 2)
     for words in (["-h"], ["help"], ["help", "run"], ["run", "-h"]):
         assert CliRunner().invoke(app, words).stdout.startswith("Usage:")
+
+
+def test_a_dry_run_changes_nothing(run):
+    before = {path: path.read_bytes() for path in run.glob("*.json")}
+    invoke("resume runs/words --dry-run")
+    assert "its config has changed" in invoke("resume runs/words --dry-run --set split.target_bytes=70")
+    assert {path: path.read_bytes() for path in run.glob("*.json")} == before
+
+
+@pytest.mark.slurm
+def test_queued_jobs_get_a_new_time_limit_and_replaced_ones_can_be_cancelled(run, real_slurm):
+    def queued():
+        lines = subprocess.check_output(["squeue", "-h", "-t", "PD", "-o", "%o %l"], text=True)
+        return sorted(re.findall(rf"{re.escape(str(run.parents[1]))}/held/jobs/(\w+)-\S+ (\S+)", lines))
+
+    Path("site.yaml").write_text("poll_seconds: 0.2\nsettle_seconds: 0.2\nflags: {begin: now+1hour}\n")
+    last = "  last: {entry: words_jobs.count, inputs: {words: count.counts}}\n"
+    Path("words.yaml").write_text(RECIPE + last)
+    invoke(f"{FIRST} --run-dir held --executor slurm --site site.yaml --detach")
+    try:
+        assert "the wait begins at split" in CliRunner().invoke(app, ["explain", "held", "last"]).stdout
+        assert CliRunner().invoke(app, ["explain", "held"]).stdout.startswith("split is not complete")
+        assert "count is submitted again" in invoke("resume held --set count.time_seconds=7200 --detach")
+        assert queued() == [("count", "2:00:00"), ("last", "1:00:00"), ("split", "1:00:00")]
+        assert "still in the queue" in invoke("resume held --set last.sharding.mode=whole --detach")
+    finally:
+        invoke("cancel held")
+    assert queued() == []

@@ -10,6 +10,7 @@ from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.queue import observing_executor
 from tokenmill.executors.run_state import read_run
 from tokenmill.operations.explain import explain as explain_target
+from tokenmill.operations.explain import explain_run
 
 __all__: list[str] = []
 
@@ -17,7 +18,9 @@ __all__: list[str] = []
 @command
 def explain(
     run_dir: RunArgument,
-    target: Annotated[str, typer.Argument(metavar="JOB[/SHARD]", help="A job or a shard of it.")],
+    target: Annotated[
+        str, typer.Argument(metavar="[JOB[/SHARD]]", help="Default: the jobs that the others wait for.")
+    ] = "",
     *,
     placement: PlacementOptions,
     output: Output,
@@ -25,5 +28,5 @@ def explain(
     """Explain the state of a job or a shard; ``--quiet`` prints one word."""
     read_run(run_dir)
     executor = observing_executor(run_dir, placement)
-    result = explain_target(run_dir, target, executor)
+    result = explain_target(run_dir, target, executor) if target else explain_run(run_dir, executor)
     output.show(asdict(result), lambda: print(*result.sentences, sep="\n"), quiet=result.state)

@@ -19,6 +19,7 @@ from tokenmill.api.driving import (
 )
 from tokenmill.api.notifications import NotifyOptions, load_notify_options, warn_of_unsaved_targets
 from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
+from tokenmill.api.plan_view import show_plan
 from tokenmill.api.saved_command import load_changed, read_command
 from tokenmill.api.used_weights import print_commits
 from tokenmill.cli.command import (
@@ -52,6 +53,7 @@ class ResumeOptions(PlacementOptions):
         ),
     ] = False
     overrides: SetOption = None
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and stop.")] = False
 
 
 @command
@@ -68,12 +70,15 @@ def resume(
     """Continue a run and retry failed shards, with the values, executor and frozen code that it last had."""
     given = asdict(placement)
     update_code = given.pop("update_code", False)  # it is not saved for later commands
-    if overrides := given.pop("overrides", None):
+    overrides = given.pop("overrides", None) or ()
+    dry_run = given.pop("dry_run", False)
+    if overrides:
         read_command(run_dir)  # without one, the run's frozen code may not know the option
     chosen = load_placement(run_dir, PlacementOptions(**given))
-    if not update_code:
+    if not update_code and not dry_run:
         use_frozen_code(run_dir, chosen, "resume")
-    serve_torchrun_rank(chosen, run_dir)
+    if not dry_run:
+        serve_torchrun_rank(chosen, run_dir)
     loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], storage.join(run_dir, "run.json"))
     if overrides:
         changed, file, saved = load_changed(run_dir, overrides)
@@ -86,10 +91,13 @@ def resume(
             keeps_code=not update_code,
             retry_failed=True,
         )
-        manner = RunMode(detach=detach, controller=controller)
+        manner = RunMode(dry_run=dry_run, detach=detach, controller=controller)
         start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
         return
-    executor = make_executor(chosen, run_dir)
+    executor = make_executor(chosen, run_dir, only_look=dry_run)
+    if dry_run:
+        show_plan(output, loaded, run_dir, executor)
+        return
     if isinstance(executor, FreezesCode):
         executor.code.keeps_snapshot = not update_code
     check_kind(controller, executor)

@@ -76,18 +76,32 @@ def cancel(run_url: str, executor: Executor | None = None, job: str | None = Non
     if job == "":  # unlike None, this does not mean all jobs
         raise unknown("job", job, folders, run_url)
     ended = {name: folder for name, folder in folders.items() if folder.manifest() is None}
-    cancellation = _Cancellation(run_url, list(ended.values()), is_whole_run=job is None)
+    stopped = [*ended.values(), *_find_replaced(run_url, job)]
+    cancellation = _Cancellation(run_url, stopped, is_whole_run=job is None)
     try:
-        for folder in ended.values():
+        for folder in stopped:
             storage.write_atomic(folder.at("cancelled.json"), storage.dump_json({"cancelled": time.time()}))
     except StorageError:  # an owner whose quota is full must still be able to free the nodes
         cancellation.stop()
         raise
     if executor is not None:
-        _cancel_launches(run_url, executor, list(ended.values()))
+        _cancel_launches(run_url, executor, stopped)
     cancellation.stop()
     cancellation.wait()
     return list(ended)
+
+
+def _find_replaced(run_url: str, job: str | None) -> list[JobFolder]:
+    """Return the incomplete jobs that were submitted with values which a later command has changed."""
+    current = {folder.url for folder in folders_of(run_url).values()}
+    names = storage.list_names(storage.join(run_url, "jobs"))
+    urls = [storage.join(run_url, "jobs", name) for name in names if job in (None, name.rpartition("-")[0])]
+    folders = [JobFolder(url) for url in urls if url not in current and storage.exists(f"{url}/job.yaml")]
+    return [
+        folder
+        for folder in folders
+        if folder.manifest() is None and any(is_queued(folder, token) for token in folder.launch_order())
+    ]
 
 
 def _no_answer(run_url: str) -> SubmissionError:

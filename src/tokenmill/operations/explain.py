@@ -30,7 +30,7 @@ from tokenmill.executors.run_state import (
 )
 from tokenmill.html.units import duration, moment
 
-__all__ = ["Explanation", "explain"]
+__all__ = ["Explanation", "explain", "explain_run"]
 
 _MAX_LISTED = 5
 """Shards listed per state."""
@@ -97,6 +97,29 @@ def explain(run_url: str, target: str, executor: Executor) -> Explanation:
     facts = _Facts(run_url, job, executor)
     state, sentences = _job(facts) if shard is None else _shard(facts, shard)
     return Explanation(target=target, state=state, sentences=tuple(sentences))
+
+
+def explain_run(run_url: str, executor: Executor) -> Explanation:
+    """Explain the jobs that all other incomplete ones wait for; the state is that of the first."""
+    rows = read_run(run_url)["jobs"]
+    found = [
+        explain(run_url, name, executor) for name in _find_blocking(run_url, {row["name"] for row in rows})
+    ]
+    sentences = tuple(sentence for each in found for sentence in each.sentences)
+    state = found[0].state if found else "complete"
+    return Explanation(target="", state=state, sentences=sentences or ("every job is complete",))
+
+
+def _find_blocking(run_url: str, names: set[str]) -> list[str]:
+    """Return the incomplete jobs, among some jobs and their ancestors, whose parents are all complete."""
+    incomplete = {name for name, folder in folders_of(run_url).items() if folder.manifest() is None}
+    blocking = []
+    for row in reversed(read_run(run_url)["jobs"]):
+        if row["name"] in names and row["name"] in incomplete:
+            names = names.union(row["parents"])
+            if incomplete.isdisjoint(row["parents"]):
+                blocking.append(row["name"])
+    return blocking[::-1]
 
 
 class _Facts:
@@ -307,6 +330,11 @@ def _wait_reasons(facts: _Facts) -> list[str]:
         when = moment(storage.read_json(url)["cancelled"])
         return [f"the job was cancelled at {when}; {facts.resume} continues"]
     sentences = [_parent(facts, folder) for folder in facts.parents] + _queue(facts)
+    if facts.parents:
+        parents = {folder.job.name for folder in facts.parents}
+        for name in _first(each for each in _find_blocking(facts.run_url, parents) if each not in parents):
+            reasons = "; ".join(explain(facts.run_url, name, facts.executor).sentences)
+            sentences.append(f"the wait begins at {name}: {reasons}")
     if sentences or facts.quarantined:
         return sentences
     if facts.live is None:

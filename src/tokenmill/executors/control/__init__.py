@@ -1,7 +1,7 @@
 """Control of a run: what is launched, when, and again after which failure.
 
 driver       polls the jobs and launches those that can run; driver_lock allows one per run
-preparation  its changes to the run folder before the first poll
+preparation  its changes to the run folder before the first poll; changed_requests: to the queue
 controller   a driver as a job of the cluster
 postmortem   why a launch ended, and the resources of the next
 forecast     expected sizes of jobs; widths turns them into tasks, time and memory

@@ -24,6 +24,7 @@ from tokenmill.errors import ConfigError, JobError, QueueFullError, SubmissionEr
 from tokenmill.executors.backends.capabilities import KeepsQueueView
 from tokenmill.executors.backends.gpus import SharesGpus
 from tokenmill.executors.changes import renew_plan
+from tokenmill.executors.control.changed_requests import withdraw_changed_requests
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
 from tokenmill.executors.control.job_progress import JobProgress
 from tokenmill.executors.control.outage import SchedulerOutage
@@ -109,6 +110,8 @@ def run_recipe(
     nodes = lay_out(recipe, run_url)
     refuse_foreign(recipe, run_url)
     with lock_run(run_url, is_brief=detach) as lock:
+        if relay is None:
+            withdraw_changed_requests(run_url, nodes, executor)
         prepare_run(recipe, run_url, nodes, retry_failed=retry_failed, is_successor=relay is not None)
         prepare_code(run_url, nodes, executor, is_successor=relay is not None)
         complete = refresh_latest(run_url)
