@@ -130,7 +130,7 @@ def test_a_dry_run_changes_nothing(run):
 
 
 @pytest.mark.slurm
-def test_queued_jobs_get_a_new_time_limit_and_replaced_ones_can_be_cancelled(run, real_slurm):
+def test_queued_jobs_get_a_new_time_limit_and_replaced_ones_can_be_cancelled(run, real_slurm, caplog):
     def queued():
         lines = subprocess.check_output(["squeue", "-h", "-t", "PD", "-o", "%o %l"], text=True)
         return sorted(re.findall(rf"{re.escape(str(run.parents[1]))}/held/jobs/(\w+)-\S+ (\S+)", lines))
@@ -142,9 +142,11 @@ def test_queued_jobs_get_a_new_time_limit_and_replaced_ones_can_be_cancelled(run
     try:
         assert "the wait begins at split" in CliRunner().invoke(app, ["explain", "held", "last"]).stdout
         assert CliRunner().invoke(app, ["explain", "held"]).stdout.startswith("split is not complete")
-        assert "count is submitted again" in invoke("resume held --set count.time_seconds=7200 --detach")
+        invoke("resume held --set count.time_seconds=7200 --detach")
+        assert "count is submitted again" in caplog.text
         assert queued() == [("count", "2:00:00"), ("last", "1:00:00"), ("split", "1:00:00")]
-        assert "still in the queue" in invoke("resume held --set last.sharding.mode=whole --detach")
+        invoke("resume held --set last.sharding.mode=whole --detach")
+        assert "still in the queue" in caplog.text
     finally:
         invoke("cancel held")
     assert queued() == []

@@ -1,5 +1,6 @@
 """``tokenmill resume``."""
 
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Annotated
 
@@ -81,16 +82,7 @@ def resume(
         serve_torchrun_rank(chosen, run_dir)
     loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], storage.join(run_dir, "run.json"))
     if overrides:
-        changed, file, saved = load_changed(run_dir, overrides)
-        run = RecipeRun(
-            recipe=releasing(changed) if release or _has_released(loaded) else changed,
-            run_dir=run_dir,
-            file=file,
-            overrides=saved.overrides,
-            command=saved,
-            keeps_code=not update_code,
-            retry_failed=True,
-        )
+        run = _change_run(run_dir, overrides, release or _has_released(loaded), update_code)
         manner = RunMode(dry_run=dry_run, detach=detach, controller=controller)
         start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
         return
@@ -111,6 +103,19 @@ def resume(
     drive_run(work, run_dir, chosen, load_notify_options(run_dir, telling), output)
     if detach:
         leave_run(run_dir, controller, executor)
+
+
+def _change_run(run_dir: str, overrides: Sequence[str], release: bool, update_code: bool) -> RecipeRun:
+    changed, file, saved = load_changed(run_dir, overrides)
+    return RecipeRun(
+        recipe=releasing(changed) if release else changed,
+        run_dir=run_dir,
+        file=file,
+        overrides=saved.overrides,
+        command=saved,
+        keeps_code=not update_code,
+        retry_failed=True,
+    )
 
 
 def _has_released(recorded: Recipe) -> bool:
