@@ -158,7 +158,7 @@ def test_of_a_data_set_on_the_hub_only_a_share_of_the_files_is_read(load: Load, 
 
 def test_a_recipe_without_the_section_takes_no_budget():
     with pytest.raises(ConfigError, match="no section budget"):
-        recipes.load_recipe("own-model", ["budget.minutes=5"], need_inputs=False)
+        recipes.load_recipe("sft", ["budget.minutes=5"], need_inputs=False)
 
 
 @pytest.mark.parametrize(

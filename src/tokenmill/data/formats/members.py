@@ -18,7 +18,7 @@ import zstandard
 try:
     from zlib_ng import zlib_ng as zlib  # it inflates twice as fast
 except ImportError:  # the base install reads gzip too
-    import zlib  # type: ignore[no-redef]
+    import zlib
 
 __all__: list[str] = []
 

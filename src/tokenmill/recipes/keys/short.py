@@ -44,6 +44,8 @@ def expand_overrides(values: config.Values, overrides: Sequence[str]) -> list[st
     for text in overrides:
         path, _ = config.parse_override(text)
         prefix = path[:1] if _is_swept(path) else ()
+        if prefix and len(path) == 2 and difflib.get_close_matches(path[1], _names(SweepOptions), 1, 0.9):
+            raise config.unknown("option of a sweep", path[1], _names(SweepOptions), f"--set {text}")
         full = prefix + _expand(values, path[len(prefix) :], text)
         expanded.append(text if full == path else _with_key(text, full))
         values = preview_overrides(values, expanded[-1:])  # it may add a block whose option a later one names
@@ -147,10 +149,13 @@ def _refuse_gpus(jobs: Mapping[str, Mapping[str, Any]], path: config.Path, text:
         count = config.parse_override(text)[1]
         count = count if isinstance(count, int) else "N"
         wanted = f"{{tasks: {count}, gpus: 1}}" if count else "{gpus: 0}"
+        fix = f"--set {shlex.quote(f'jobs.{gangs[-1]}.resources+={wanted}')}"
+        for name in (name for name, job in jobs.items() if count and _is_sizing(job)):
+            fix += f" --set jobs.{name}.resources.gpus=1 --set jobs.{name}.config.num_ranks={count}"
         raise ConfigError(
             "a training has one GPU in each of its tasks, so the number of its GPUs is that of its tasks",
             where=_as_typed(text),
-            fix=f"--set {shlex.quote(f'jobs.{gangs[-1]}.resources+={wanted}')}",
+            fix=fix,
         )
 
 
