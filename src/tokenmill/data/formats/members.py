@@ -76,7 +76,7 @@ class Gzip:
         """First bytes of the text of a member."""
         file.seek(offset)
         try:
-            return zlib.decompressobj(31).decompress(file.read(_PROBE_BYTES), num_bytes)
+            return bytes(self.decoder().decompress(file.read(_PROBE_BYTES), num_bytes))
         except zlib.error:
             return b""
 
