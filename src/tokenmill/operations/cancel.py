@@ -76,7 +76,8 @@ def cancel(run_url: str, executor: Executor | None = None, job: str | None = Non
     if job == "":  # unlike None, this does not mean all jobs
         raise unknown("job", job, folders, run_url)
     ended = {name: folder for name, folder in folders.items() if folder.manifest() is None}
-    stopped = [*ended.values(), *_find_replaced(run_url, job)]
+    replaced = _find_replaced(run_url, job)
+    stopped = [*ended.values(), *replaced]
     cancellation = _Cancellation(run_url, stopped, is_whole_run=job is None)
     try:
         for folder in stopped:
@@ -88,6 +89,8 @@ def cancel(run_url: str, executor: Executor | None = None, job: str | None = Non
         _cancel_launches(run_url, executor, stopped)
     cancellation.stop()
     cancellation.wait()
+    for folder in replaced:  # no driver closes these, so every later cancellation would need their scheduler
+        abandon(folder, folder.launch_order()[-1])
     return list(ended)
 
 

@@ -27,24 +27,30 @@ def withdraw_changed_requests(run_url: str, nodes: Mapping[str, Node], executor:
         return
     recorded = {job["name"]: job["resources"] for job in read_run(run_url)["recipe"]["jobs"]}
     folders = folders_of(run_url)
-    withdrawn: dict[str, list[Launch]] = {}
+    withdrawn: dict[str, Launch] = {}
     for name, node in nodes.items():
-        if name not in folders:
+        if name not in folders or not storage.exists(folders[name].at("job.yaml")):
             continue
-        if folders[name].record["identity"] != node.identity:
+        if folders[name].url != node.folder.url:
             _warn_of_replaced(name, _find_live(folders[name], executor), run_url)
-        elif any(withdrawn.get(parent) for parent in node.parents):
-            withdrawn[name] = _find_live(node.folder, executor)  # they wait for tasks that will never run
-        else:
-            withdrawn[name] = _find_outdated(node, recorded[name], executor)
-    if launches := [launch for some in withdrawn.values() for launch in some]:
-        executor.cancel(launches)
+            continue
+        launches = _find_dependent(node.folder, set(withdrawn), executor)
+        launches = launches or _find_outdated(node, recorded[name], executor)
+        withdrawn |= {launch.token: launch for launch in launches}
+    if withdrawn:
+        executor.cancel(list(withdrawn.values()))
+
+
+def _find_dependent(folder: JobFolder, tokens: set[str], executor: Executor) -> list[Launch]:
+    """Return the launches that wait for one of these. After a parent's repair, others may be at work."""
+    launches = _find_live(folder, executor) if tokens else []
+    return [each for each in launches if tokens.intersection(folder.intent(each.token).get("after", ()))]
 
 
 def _find_outdated(node: Node, recorded: Mapping[str, Any], executor: Executor) -> list[Launch]:
     """Return the launches of a job that should be submitted again, and say what becomes of a change."""
     asked = node.job.resources
-    keys = [key for key in _REQUESTS if getattr(asked, key) != recorded[key]]
+    keys = [key for key in _REQUESTS if key in recorded and getattr(asked, key) != recorded[key]]
     if not keys or not (launches := _find_live(node.folder, executor)):
         return []
     change = ", ".join(f"{key}={getattr(asked, key)}" for key in keys)

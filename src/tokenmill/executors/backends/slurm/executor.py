@@ -109,7 +109,11 @@ class SlurmExecutor:
 
     def check_requests(self, jobs: Sequence[Job]) -> list[str]:
         """As ``ChecksRequests.check_requests``."""
-        return describe_excess_time(jobs, self.site, self._cluster)
+        try:
+            # The facts are its own, since the empty answers of an outage must not shape later submissions.
+            return describe_excess_time(jobs, self.site, ClusterFacts())
+        except SubmissionError:  # the driver waits for the scheduler
+            return []
 
     def obstacle(self, launch: Launch) -> Obstacle | None:
         """As ``Scheduler.obstacle``."""

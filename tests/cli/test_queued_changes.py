@@ -1,0 +1,95 @@
+"""Commands on a run whose jobs wait in the queue of the fake SLURM."""
+
+import json
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from tokenmill.cli import app
+from tokenmill.executors.backends.slurm import limits
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.job import Job, Resources
+
+FIRST = "run words.yaml --run-dir held --executor slurm --site site.yaml --set lines=lines.jsonl --detach"
+JOB = Job(name="long", entry="words_jobs.split", resources=Resources(time_seconds=7200))
+
+
+def invoke(line):
+    result = CliRunner().invoke(app, line.split())
+    assert result.exit_code == 0, (result.output, result.exception)
+
+
+def queued(job):
+    names = subprocess.check_output(["squeue", "--noheader", "--format=%j"], text=True).split()
+    return {name for name in names if f"-{job}-" in name}
+
+
+@pytest.fixture
+def held(tmp_path, monkeypatch, fake_slurm):
+    monkeypatch.chdir(tmp_path)
+    fake_slurm.configure(max_running=0)
+    shutil.copy(Path(__file__).parents[1] / "support/words.yaml", ".")
+    Path("lines.jsonl").write_text("a line\n")
+    Path("site.yaml").write_text("poll_seconds: 0.1\nsettle_seconds: 0.1\n")
+    invoke(FIRST)
+    return tmp_path / "held"
+
+
+def test_a_resume_makes_a_deleted_job_folder_again(held):
+    before = queued("split")
+    shutil.rmtree(next(held.glob("jobs/count-*")))
+    invoke("resume held --detach")
+    assert list(held.glob("jobs/count-*/submissions/*"))
+    assert queued("split") == before != set()
+
+
+@pytest.mark.slow
+def test_unchanged_commands_keep_the_queue_though_a_key_is_not_recorded(held):
+    before = queued("split"), queued("count")
+    record = json.loads((held / "run.json").read_text())
+    del record["recipe"]["jobs"][0]["resources"]["gpus"]
+    (held / "run.json").write_text(json.dumps(record))
+    invoke("resume held --detach")
+    invoke(FIRST)
+    assert (queued("split"), queued("count")) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_waiting", [True, False])
+def test_a_child_is_withdrawn_only_if_it_waits_for_a_withdrawn_launch(held, is_waiting):
+    if not is_waiting:  # it is submitted while its parent is complete, and then the parent is due again
+        invoke("cancel held")
+        invoke("resume held --executor local")
+        for job in ("count", "split"):
+            shutil.rmtree(next(held.glob(f"jobs/{job}-*")))
+            invoke(FIRST)
+    parent, child = queued("split"), queued("count")
+    invoke("resume held --set split.time_seconds=7200 --detach")
+    assert len(queued("split")) == len(queued("count")) == 1
+    assert queued("split") != parent
+    assert (queued("count") != child) == is_waiting
+
+
+@pytest.mark.slow
+def test_a_replaced_job_that_was_cancelled_needs_no_scheduler(held, fake_slurm):
+    (held / "jobs/notes.txt").touch()
+    invoke("resume held --set split.target_bytes=70 --detach")
+    invoke("cancel held")
+    assert not queued("split")
+    invoke("resume held --executor local")
+    fake_slurm.fail("squeue", "Unable to contact slurm controller", times=-1)
+    invoke("cancel held")
+
+
+def test_an_outage_during_the_check_of_requests_is_not_remembered(fake_slurm, monkeypatch):
+    executor = SlurmExecutor(Site(name="test"))
+    fake_slurm.fail("scontrol", "Unable to contact slurm controller", times=-1)
+    assert executor.check_requests([JOB]) == []
+    monkeypatch.setattr(limits, "run_client", lambda _: "PartitionName=short Default=YES MaxTime=01:00:00")
+    assert executor.check_requests([JOB]) == []  # the configuration still does not answer
+    fake_slurm.mend("scontrol")
+    assert "allows 60 min" in executor.check_requests([JOB])[0]
