@@ -93,3 +93,13 @@ def test_an_outage_during_the_check_of_requests_is_not_remembered(fake_slurm, mo
     assert executor.check_requests([JOB]) == []  # the configuration still does not answer
     fake_slurm.mend("scontrol")
     assert "allows 60 min" in executor.check_requests([JOB])[0]
+
+
+def test_run_and_a_colleague_only_warn_of_a_changed_request(held, caplog):
+    before = queued("split")
+    invoke(f"{FIRST} --set split.time_seconds=120")
+    [intent] = held.glob("jobs/split-*/submissions/*/intent.json")
+    intent.write_text(json.dumps(json.loads(intent.read_text()) | {"owner": "daemon"}))
+    invoke("resume held --detach --set split.time_seconds=180")
+    assert caplog.text.count("applies from its next submission") == 2
+    assert queued("split") == before

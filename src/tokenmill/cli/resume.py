@@ -88,7 +88,7 @@ def resume(
         return
     executor = make_executor(chosen, run_dir, only_look=dry_run)
     if dry_run:
-        show_plan(output, loaded, run_dir, executor)
+        show_plan(output, releasing(loaded) if release else loaded, run_dir, executor)
         return
     if isinstance(executor, FreezesCode):
         executor.code.keeps_snapshot = not update_code

@@ -5,6 +5,7 @@ submitted again. Those that work are left alone, with a warning.
 """
 
 import logging
+import os
 import shlex
 from collections.abc import Mapping
 from typing import Any
@@ -14,15 +15,30 @@ from tokenmill.executors.graph import Node
 from tokenmill.executors.launch import Executor, Launch, launches_of
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import folders_of, read_run
+from tokenmill.object_store.sharing import user_name
 
 __all__ = ["withdraw_changed_requests"]
 
 _log = logging.getLogger("tokenmill.driver")
-_REQUESTS = ("time_seconds", "memory_bytes", "cpus", "gpus", "tasks")
+_REQUESTS = (
+    "time_seconds",
+    "memory_bytes",
+    "cpus",
+    "gpus",
+    "tasks",
+    "segments",
+    "tasks_per_node",
+    "spare_nodes",
+)
 
 
-def withdraw_changed_requests(run_url: str, nodes: Mapping[str, Node], executor: Executor) -> None:
-    """Cancel the waiting launches of jobs that ask for other resources than the run has recorded."""
+def withdraw_changed_requests(
+    run_url: str, nodes: Mapping[str, Node], executor: Executor, *, is_resume: bool
+) -> None:
+    """Cancel the waiting launches of jobs that ask for other resources than the run has recorded.
+
+    Only a resume does so. Other commands warn, since their change may be just a new release's default.
+    """
     if not executor.queues or not storage.exists(storage.join(run_url, "run.json")):
         return
     recorded = {job["name"]: job["resources"] for job in read_run(run_url)["recipe"]["jobs"]}
@@ -35,7 +51,7 @@ def withdraw_changed_requests(run_url: str, nodes: Mapping[str, Node], executor:
             _warn_of_replaced(name, _find_live(folders[name], executor), run_url)
             continue
         launches = _find_dependent(node.folder, set(withdrawn), executor)
-        launches = launches or _find_outdated(node, recorded[name], executor)
+        launches = launches or _find_outdated(node, recorded[name], executor, is_resume)
         withdrawn |= {launch.token: launch for launch in launches}
     if withdrawn:
         executor.cancel(list(withdrawn.values()))
@@ -47,7 +63,9 @@ def _find_dependent(folder: JobFolder, tokens: set[str], executor: Executor) -> 
     return [each for each in launches if tokens.intersection(folder.intent(each.token).get("after", ()))]
 
 
-def _find_outdated(node: Node, recorded: Mapping[str, Any], executor: Executor) -> list[Launch]:
+def _find_outdated(
+    node: Node, recorded: Mapping[str, Any], executor: Executor, is_resume: bool
+) -> list[Launch]:
     """Return the launches of a job that should be submitted again, and say what becomes of a change."""
     asked = node.job.resources
     keys = [key for key in _REQUESTS if key in recorded and getattr(asked, key) != recorded[key]]
@@ -57,7 +75,9 @@ def _find_outdated(node: Node, recorded: Mapping[str, Any], executor: Executor) 
     has_begun = any(node.folder.attempt_files.has_begun(launch.token) for launch in launches)
     # This may be only a new estimate, which must not cost a training its place in the queue.
     may_be_estimate = keys == ["memory_bytes"] and asked.mean_gpus
-    if has_begun or may_be_estimate:
+    owners = {node.folder.intent(launch.token).get("owner") for launch in launches}
+    is_own = owners <= {None, user_name(os.getuid())}  # SLURM lets only its owner cancel a job
+    if has_begun or may_be_estimate or not (is_resume and is_own):
         _log.warning(
             "job %s: %s applies from its next submission; to apply it now, `tokenmill cancel %s` and resume",
             node.job.name,

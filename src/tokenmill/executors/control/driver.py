@@ -111,7 +111,7 @@ def run_recipe(
     refuse_foreign(recipe, run_url)
     with lock_run(run_url, is_brief=detach) as lock:
         if relay is None:
-            withdraw_changed_requests(run_url, nodes, executor)
+            withdraw_changed_requests(run_url, nodes, executor, is_resume=retry_failed)
         prepare_run(recipe, run_url, nodes, retry_failed=retry_failed, is_successor=relay is not None)
         prepare_code(run_url, nodes, executor, is_successor=relay is not None)
         complete = refresh_latest(run_url)
