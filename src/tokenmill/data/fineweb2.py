@@ -204,7 +204,7 @@ def _ports(config: FineWeb2LanguageConfig | FineWeb2FilterConfig) -> Ports:
 @ports(_ports)
 @workload(lambda config: pipeline_workload([LanguageConfig()], config.reader.input, config.writer))
 def run_language(config: FineWeb2LanguageConfig, task: Task) -> None:
-    """Entry: keep the documents whose likeliest language is the wanted one, with a high enough score.
+    """Entry: keep the documents whose top language is the wanted one, with a high enough score.
 
     Raises:
         ConfigError: the language is unknown, or the model lacks it.

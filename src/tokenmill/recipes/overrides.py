@@ -37,7 +37,7 @@ RECIPE_KEYS = (
 _WITHOUT_SECTION = {
     "benchmarks": "after the run: tokenmill evaluate RUN --suite NAME",
     "budget": "chat-model has one, and own-model takes --set budget.minutes=N; other trainings take "
-    "--set num_steps=N, and `tokenmill plan` tells their time",
+    "--set num_steps=N, and `tokenmill plan` estimates their time",
 }
 """The advice for an override of a section that the recipe lacks, by the section's name."""
 

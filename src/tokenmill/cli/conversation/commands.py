@@ -1,4 +1,4 @@
-"""The slash commands of the chat, and the rules that tell them from messages."""
+"""The slash commands of the chat, and the rules that distinguish them from messages."""
 
 import json
 import os

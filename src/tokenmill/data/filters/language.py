@@ -34,7 +34,7 @@ class LanguageConfig:
     most_characters: int = 0
     """Number of leading characters to classify; 0: the whole text."""
     min_annotated_score: float = 0.0
-    """Languages with at least this score go into the metadata, as ``languages``; 0: only the likeliest."""
+    """Languages with at least this score go into the metadata, as ``languages``; 0: only the top one."""
     variant: Literal["default", "dclm"] = added("default")
     """dclm: classify the lines joined without a space, as DCLM does."""
 
