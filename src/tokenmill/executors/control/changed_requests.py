@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.executors.backends.slurm.queue_view import submission_of
 from tokenmill.executors.graph import Node
 from tokenmill.executors.launch import Executor, Launch, launches_of
 from tokenmill.executors.ledger import JobFolder
@@ -37,7 +38,7 @@ def withdraw_changed_requests(
 ) -> None:
     """Cancel the waiting launches of jobs that ask for other resources than the run has recorded.
 
-    Only a resume does so. Other commands warn, since their change may be just a new release's default.
+    ``resume``, ``evaluate`` and ``fetch`` do so. ``run`` warns, since its change may be just a new default.
     """
     if not executor.queues or not storage.exists(storage.join(run_url, "run.json")):
         return
@@ -75,8 +76,9 @@ def _find_outdated(
     has_begun = any(node.folder.attempt_files.has_begun(launch.token) for launch in launches)
     # This may be only a new estimate, which must not cost a training its place in the queue.
     may_be_estimate = keys == ["memory_bytes"] and asked.mean_gpus
-    owners = {node.folder.intent(launch.token).get("owner") for launch in launches}
-    is_own = owners <= {None, user_name(os.getuid())}  # SLURM lets only its owner cancel a job
+    submissions = (submission_of(node.folder, launch.token) for launch in launches)
+    owners = {submission.owner for submission in submissions if submission}
+    is_own = owners <= {user_name(os.getuid())}  # SLURM lets only its owner cancel a job
     if has_begun or may_be_estimate or not (is_resume and is_own):
         _log.warning(
             "job %s: %s applies from its next submission; to apply it now, `tokenmill cancel %s` and resume",
