@@ -24,6 +24,8 @@ def recipe(**config: Any) -> Recipe:
     [
         ({"num_steps": 80}, "(num_steps was 40, is 80): it continues after the steps that are done"),
         ({"num_steps": 20}, "(num_steps was 40, is 20): it begins anew, and its earlier results stay"),
+        ({"num_steps": None}, "(num_steps was 40, is None): it begins anew"),
+        ({"num_steps": "all"}, "(num_steps was 40, is all): it begins anew"),
         ({"schedule": {"peak": 0.2}}, "(schedule.peak was 0.1, is 0.2): it begins anew"),
         (
             {"a": 1, "b": 2, "c": 3, "d": 4},

@@ -70,20 +70,28 @@ def _sentence(node: Node, changes: Mapping[str, tuple[Any, Any]]) -> str:
         for key, (old, new) in list(changes.items())[:_MAX_SHOWN]
     ]
     more = f" and {len(changes) - _MAX_SHOWN} more" if len(changes) > _MAX_SHOWN else ""
-    [(old, new), *others] = changes.values()
-    has_more_steps = not others and next(iter(changes)).rpartition(".")[2] == _NUM_STEPS and new > old
     step = _continued_step(node)
     if step:
         then = f"it continues from the checkpoint of step {step}, if its input files are as they were"
     elif storage.exists(node.folder.at("job.yaml")):
         then = "it had these values earlier, and continues from there"
-    elif has_more_steps and not node.job.entry.startswith("tokenmill."):  # it may call the trainer
+    elif _has_only_more_steps(changes) and not node.job.entry.startswith(
+        "tokenmill."
+    ):  # it may call the trainer
         then = "it continues after the steps that are done, if it is a training with the same inputs"
     else:
         then = "it begins anew, and its earlier results stay beside the new ones"
     if any(key.endswith("explicit_defaults") for key in changes):
         then += "; explicit_defaults are defaults that you wrote, which no input may replace"
     return f"job {node.job.name}: its config has changed ({', '.join(shown)}{more}): {then}"
+
+
+def _has_only_more_steps(changes: Mapping[str, tuple[Any, Any]]) -> bool:
+    [(key, (old, new)), *others] = changes.items()
+    if others or key.rpartition(".")[2] != _NUM_STEPS:
+        return False
+    # A custom job may give an option of this name any type.
+    return isinstance(old, int) and isinstance(new, int) and new > old
 
 
 def _shorten(value: object) -> str:

@@ -111,9 +111,11 @@ def _read_parts(run: Run, folder: JobFolder) -> Iterator[tuple[str, Mapping[str,
         ]
         # A job may have chosen sizes that its recipe does not have.
         starts = read_starts(folder.url)
+        trainer = job.config.get("trainer")  # in a custom job it may be anything
+        written = trainer if isinstance(trainer, dict) else job.config
         yield (
             "",
-            {**job.config.get("trainer", job.config), **(starts[-1].config if starts else {})},
+            {**written, **(starts[-1].config if starts else {})},
             steps + scores,
         )
     elif results and job.entry == _FOLLOWING_ENTRY:

@@ -114,7 +114,7 @@ def language_warnings(report: Mapping[str, Any]) -> list[str]:
         num_judged = counters.get("language/documents_in", 0)
         if num_dropped <= _MAX_OTHER_LANGUAGE_SHARE * num_judged:
             continue
-        blocks = {block.get("kind"): block for block in job["config"].get("blocks", ())}
+        blocks = {block.get("kind"): block for block in _listed_blocks(job["config"])}
         # Whoever asks for another language has chosen it, and a crawl holds little of it.
         if "language" not in blocks or list(blocks["language"].get("languages", ["en"])) != ["en"]:
             continue
@@ -148,18 +148,21 @@ def _top_counts(counters: Mapping[str, float], prefix: str) -> list[list[Any]]:
     return [list(item) for item in Counter(counts).most_common(_MAX_REASONS)]
 
 
+def _listed_blocks(config: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return the blocks of a job's config; in a custom job the option ``blocks`` may be anything."""
+    listed = config.get("blocks")
+    if not isinstance(listed, list | tuple):
+        return []
+    return [block for block in listed if isinstance(block, Mapping)]
+
+
 def blocks_of(counters: Mapping[str, float], config: Mapping[str, Any]) -> list[dict[str, Any]]:
     """A job's blocks in pipeline order.
 
     That is the order in ``config`` if it lists all of them. Otherwise they are sorted by document counts,
     since a block's input is the output of the one before.
     """
-    listed = config.get("blocks")
-    kinds = (
-        [block.get("function", block.get("kind")) for block in listed if isinstance(block, Mapping)]
-        if isinstance(listed, list)
-        else []
-    )
+    kinds = [block.get("function", block.get("kind")) for block in _listed_blocks(config)]
     names = [name.removesuffix("/documents_out") for name in counters if name.endswith("/documents_out")]
     blocks: list[dict[str, Any]] = [
         {

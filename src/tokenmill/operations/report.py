@@ -156,7 +156,9 @@ def _job(
     """Report values of one job."""
     job = folder.job
     result = folder.manifest() or merge_commits(folder.record, folder.commits())
-    rejected = f"{(job.config.get('writer') or {}).get('rejected_port') or 'rejected'}/"
+    writer = job.config.get("writer")  # in a custom job it may be anything
+    port = writer.get("rejected_port") if isinstance(writer, Mapping) else None
+    rejected = f"{port or 'rejected'}/"
     failures = _failures(folder, attempts)
     training = AttemptHistory(folder).view(status.state)
     return {
