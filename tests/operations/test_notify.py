@@ -47,7 +47,9 @@ def server():
             if code == 0:
                 self.connection.close()
                 return
+            server.authorization = self.headers["Authorization"]
             self.send_response(code)
+            self.send_header("Location", server.location)
             self.send_header("Content-Length", "0")
             self.end_headers()
 
@@ -56,6 +58,7 @@ def server():
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     server.received, server.answers = [], []
+    server.location = "/new-secret"
     server.url = f"http://127.0.0.1:{server.server_port}/hooks/T0/secret-path?key=abc"
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
@@ -113,6 +116,61 @@ def test_after_a_few_tries_it_gives_up_and_the_others_are_notified(server, tmp_p
     assert "HTTP Error 500" in line
     assert "(4 tries)" in line
     assert "secret-path" not in line
+
+
+@pytest.mark.parametrize(
+    ("code", "location"), [(301, "/new"), (307, "/new"), (308, "/new"), (302, "/hooks/T0/secret-path/")]
+)
+def test_a_webhook_that_has_moved_gets_the_message_again(server, code, location):
+    server.answers = [code]
+    server.location = location
+    assert reported([server.url]) == (1, [])
+    assert server.received[1] == (location, *server.received[0][1:])
+
+
+@pytest.mark.parametrize(
+    ("codes", "location", "reason"),
+    [
+        ([302], "/login?next=secret", "does not confirm"),
+        ([303], "/secret", "does not confirm"),
+        ([301], "http://localhost:PORT/secret", "redirects to http://localhost:"),
+        ([307], "http://localhost:x/secret", "invalid address"),
+        ([301], "gopher://localhost:PORT/secret", "invalid address"),
+        ([304], "/secret", "it answers 304"),
+        ([308] * 6, "/secret", "more than 5 times"),
+    ],
+)
+def test_other_redirects_are_reported(server, codes, location, reason):
+    server.answers = list(codes)
+    server.location = location.replace("PORT", str(server.server_port))
+    received, [line] = reported([server.url])
+    assert (received, len(server.received)) == (0, len(codes))
+    assert reason in line
+    assert "secret" not in line
+
+
+def test_a_url_is_sent_as_a_browser_would(server):
+    url = f" http://Aladdin:open%20sesame@127.0.0.1:{server.server_port}/grün/a b?to=%23ü\r\n"
+    assert reported(["env:HOOK"], variables={"HOOK": url}) == (1, [])
+    assert server.received[0][0] == "/gr%C3%BCn/a%20b?to=%23%C3%BC"
+    assert server.authorization == "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ=="  # the example of RFC 7617
+
+
+@pytest.mark.parametrize(
+    "start", ["http://[x", "http://x:y", "http://a..b", "http://", "http://x/\n", "htps://x", "chat.example"]
+)
+def test_an_invalid_url_is_refused_and_not_quoted(start):
+    with pytest.raises(ConfigError) as error:
+        channels([f"{start}/secret"], Mail(), str)
+    assert "secret" not in str(error.value)
+
+
+def test_any_error_of_a_channel_is_a_warning():
+    lines = []
+    broken = notify.Channel("broken", (), lambda notice, redactor: 1 / 0)
+    working = notify.Channel("working", (), lambda notice, redactor: None)
+    assert send_all([broken, working], NOTICE, Redactor(), lines.append) == 1
+    assert lines == ["no notification: broken: ZeroDivisionError: division by zero"]
 
 
 def test_a_refused_connection():

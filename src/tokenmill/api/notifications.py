@@ -22,7 +22,7 @@ from tokenmill.executors.launch import Executor
 from tokenmill.executors.run_state import BEING_CANCELLED, JobStatus, read_run
 from tokenmill.executors.secrets import Redactor
 from tokenmill.operations.alerts.log import event_line
-from tokenmill.operations.alerts.relay import Relay
+from tokenmill.operations.alerts.relay import Relay, warning_on_error
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import state_of_run
 from tokenmill.operations.watch import JobView
@@ -209,10 +209,12 @@ class Notifier:
         _driver_log.removeFilter(self._divert_event)
         is_interrupted = isinstance(error, KeyboardInterrupt)
         self._relay.close(_INTERRUPTED_FLUSH_SECONDS if is_interrupted else _FLUSH_SECONDS)
-        is_over = error is not None or self._state() == "complete"
         is_replaced = isinstance(error, TakenOverError)  # the successor announces the end
-        if self._statuses and is_over and not (is_interrupted or is_replaced):
-            self._notify_of_end(error)
+        if not self._statuses or is_interrupted or is_replaced:
+            return
+        with warning_on_error(self._warn, "no notification"):
+            if error is not None or self._state() == "complete":
+                self._notify_of_end(error)
 
     @property
     def wants_views(self) -> bool:
@@ -250,7 +252,8 @@ class Notifier:
         self.tick(views)
         self._read_run()
         self._relay.close(_FLUSH_SECONDS)
-        self._notify_of_end(error)
+        with warning_on_error(self._warn, "no notification"):
+            self._notify_of_end(error)
 
     def _divert_event(self, record: logging.LogRecord) -> bool:
         """Turn a log record with the attribute ``event`` into an alert; return True for all others."""

@@ -21,8 +21,6 @@ import socket
 import subprocess
 import time
 import urllib.error
-import urllib.parse
-import urllib.request
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from email.message import EmailMessage
@@ -35,9 +33,9 @@ from tokenmill.executors.backends.slurm.site import Mail
 from tokenmill.executors.events import Event
 from tokenmill.executors.secrets import Redactor
 from tokenmill.html.units import duration, hours, moment, price, printable
-from tokenmill.object_store.proxies import hiding_malformed_proxy
 from tokenmill.object_store.retries import Backoff, read_retry_after
 from tokenmill.operations.alerts.log import event_line
+from tokenmill.operations.alerts.webhook import RefusedError, UnconfirmedError, parse_url, post
 
 __all__ = ["Alert", "Channel", "Failure", "Message", "Notice", "channels", "send_all", "send_one"]
 
@@ -47,8 +45,6 @@ _BACKOFF = Backoff(first_seconds=1.0, max_seconds=15.0, factor=4.0, jitter=(0.5,
 _TIMEOUT_SECONDS = 10.0
 _MAX_FAILURES = 20
 _PROGRAM_FOLDERS = ("/usr/sbin", "/usr/lib")
-_RETRY_STATUS = (408, 425, 429)
-"""HTTP statuses that are retried, besides 5xx."""
 _MAX_ALERT_LINES = 5
 _MAX_CONTENT_CHARS = 1900
 """Discord refuses a ``content`` of more than 2,000 characters."""
@@ -170,6 +166,8 @@ class Failure:
     """The target answered that it does not take this message."""
     asked_seconds: float = 0.0
     """Wait that the target asked for before the next try."""
+    may_have_arrived: bool = False
+    """The answer was ambiguous, so that every further try may show the message again."""
 
 
 @dataclass(frozen=True)
@@ -187,10 +185,6 @@ class Channel:
     def key(self) -> str:
         """Digest of the address or URL, however the user named it."""
         return hashlib.sha256((self.secrets or (self.name,))[0].encode()).hexdigest()[:16]
-
-
-class _RefusedError(Exception):
-    """Permanent rejection, which is not retried."""
 
 
 _TRANSIENT = (OSError, HTTPException, smtplib.SMTPException, subprocess.SubprocessError)
@@ -231,13 +225,15 @@ def send_one(channel: Channel, sent: Message, redactor: Redactor, *, retries: bo
     max_tries = _MAX_TRIES if retries else 1
     error = ""
     is_refusal = False
+    may_have_arrived = False
     asked_seconds = 0.0
     for num_failures in range(max_tries):
         if num_failures:
             time.sleep(_BACKOFF.pause_seconds(num_failures, asked_seconds))
         try:
             channel.send(_redacted(sent, redactor), redactor)
-        except _RefusedError as refusal:
+        except RefusedError as refusal:
+            may_have_arrived = isinstance(refusal, UnconfirmedError)
             error = str(refusal)
             is_refusal = True
             break
@@ -246,10 +242,14 @@ def send_one(channel: Channel, sent: Message, redactor: Redactor, *, retries: bo
             asked_seconds = (
                 read_retry_after(caught.headers) if isinstance(caught, urllib.error.HTTPError) else 0.0
             )
+        except Exception as caught:
+            error = f"{type(caught).__name__}: {caught}"
+            is_refusal = True  # it would recur, and must not hold up other messages
+            break
         else:
             return None
     text = Redactor(channel.secrets).text(redactor.text(error))
-    return Failure(f"{channel.name}: {text}", is_refusal, asked_seconds)
+    return Failure(f"{channel.name}: {text}", is_refusal, asked_seconds, may_have_arrived)
 
 
 def _redacted(sent: Message, redactor: Redactor) -> Message:
@@ -269,7 +269,7 @@ def _channel(target: str, mail: Mail, variable: Callable[[str], str]) -> Channel
         return _webhook(target, target)
     if kind == "file":
         try:
-            return _webhook(Path(rest).expanduser().read_text(encoding="utf-8-sig").strip(), target)
+            return _webhook(Path(os.path.expanduser(rest)).read_text("utf-8-sig", "replace"), target)
         except OSError as error:
             raise ConfigError(
                 "the file of a webhook cannot be read",
@@ -283,7 +283,7 @@ def _channel(target: str, mail: Mail, variable: Callable[[str], str]) -> Channel
         "unknown notification target",
         where="--notify or the site's notify",
         expected="mailto:ADDRESS, file:PATH or env:NAME of a webhook's URL, or https://...",
-        got=target,
+        got=f"{kind}:…" if "/" in rest else re.sub("/.*", "/…", target),  # it may be a mistyped secret
     )
 
 
@@ -291,34 +291,21 @@ def _channel(target: str, mail: Mail, variable: Callable[[str], str]) -> Channel
 
 
 def _webhook(url: str, target: str) -> Channel:
-    parts = urllib.parse.urlsplit(url)
     is_given = target == url
-    if parts.scheme not in ("http", "https") or not parts.hostname:
+    url = url.strip()
+    try:
+        parts = parse_url(url)
+    except ValueError as error:
         raise ConfigError(
             "no webhook URL",
-            where=target,
+            where="--notify or the site's notify" if is_given else target,
             expected="https://...",
-            got="something else" if url else "nothing: it is empty or not set",
-        )
+            got=str(error),
+        ) from None
     name = f"webhook of {parts.hostname}" + ("" if is_given else f" ({target})")
 
     def send(notice: Message, redactor: Redactor) -> None:
-        body = _body(redactor.value(notice.plain()))
-        headers = {"Content-Type": "application/json; charset=utf-8", "User-Agent": "tokenmill"}
-        request = urllib.request.Request(url, body, headers)  # noqa: S310 - the scheme is checked above
-        try:
-            with (
-                hiding_malformed_proxy(parts.scheme),
-                urllib.request.urlopen(request, timeout=_TIMEOUT_SECONDS) as answer,  # noqa: S310 - as above
-            ):
-                answer.read(1)
-        except ConfigError as error:  # a notification never fails the run
-            raise _RefusedError(f"{error.what}; {error.fix}") from error
-        except urllib.error.HTTPError as error:
-            error.close()
-            if error.code < 500 and error.code not in _RETRY_STATUS:
-                raise _RefusedError(f"it answers {error.code} {error.reason}") from error
-            raise
+        post(parts, _body(redactor.value(notice.plain())), _TIMEOUT_SECONDS)
 
     return Channel(name, (url, parts.path, parts.query), send)
 
@@ -364,13 +351,20 @@ def message(notice: Message, address: str, mail: Mail, redactor: Redactor) -> Em
     """Build the mail to an address."""
     email = EmailMessage()
     email["To"] = address
-    email["From"] = mail.sender or f"{pwd.getpwuid(os.getuid()).pw_name}@{socket.getfqdn()}"
+    email["From"] = mail.sender or f"{_user_name()}@{socket.getfqdn()}"
     # a line break would begin another header, also one that the parser finds in an encoded word
     subject = " ".join(printable(redactor.text(notice.title())).replace("=?", "= ?").split())
     email["Subject"] = _encodable(f"[tokenmill] {subject[:_MAX_SUBJECT_CHARS]}")
     email["Auto-Submitted"] = "auto-generated"
-    email.set_content(_encodable(redactor.text(notice.letter())))
+    email.set_content(_encodable(printable(redactor.text(notice.letter()))))
     return email
+
+
+def _user_name() -> str:
+    try:
+        return pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:  # containers and compute nodes may not know the account
+        return "tokenmill"
 
 
 def _encodable(text: str) -> str:
@@ -380,7 +374,9 @@ def _encodable(text: str) -> str:
 
 def _by_smtp(notice: Message, address: str, mail: Mail, redactor: Redactor) -> None:
     with smtplib.SMTP(mail.smtp_host, mail.smtp_port, timeout=_TIMEOUT_SECONDS) as server:
-        server.send_message(message(notice, address, mail, redactor))
+        refused = server.send_message(message(notice, address, mail, redactor))
+    if refused:  # smtplib raises only if the server refuses every recipient
+        raise UnconfirmedError(f"the server refuses {', '.join(refused)}")
 
 
 def _by_program(notice: Message, address: str, mail: Mail, program: str, redactor: Redactor) -> None:

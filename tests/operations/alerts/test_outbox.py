@@ -13,6 +13,8 @@ from tokenmill.object_store.retries import Backoff
 from tokenmill.operations import notify
 from tokenmill.operations.alerts import outbox as outboxes
 from tokenmill.operations.alerts.outbox import MAX_MESSAGES, Outbox
+from tokenmill.operations.alerts.relay import Relay
+from tokenmill.operations.alerts.webhook import UnconfirmedError
 
 
 class Target:
@@ -112,7 +114,7 @@ def test_a_failure_is_retried_after_a_pause_and_at_the_end(target):
 def test_a_refused_event_holds_up_no_other_and_stays_unsent(target):
     def refuse(alert):
         if alert.events[0].text == "a":
-            raise notify._RefusedError("it answers 400")
+            raise notify.RefusedError("it answers 400")
 
     outbox = target.outbox()
     target.before_send = refuse
@@ -152,3 +154,25 @@ def test_marks_that_cannot_be_written_cause_no_repeats_and_are_written_later(tar
     target.outbox().deliver(events)
     assert target.messages == [["a"]]
     assert "may be sent twice" in target.warnings[0]
+
+
+def test_a_message_that_may_have_arrived_is_reported_and_not_repeated(target):
+    def redirect(alert):
+        raise UnconfirmedError("302")
+
+    target.before_send = redirect
+    events = target.record("a")
+    outbox = target.outbox()
+    outbox.deliver(events)
+    outbox.deliver(events, is_last=True)
+    assert len(target.warnings) == 1
+    assert outbox.unsent(events) == events
+
+
+def test_an_error_in_one_outbox_is_reported_and_spares_the_others(target):
+    target.record("a")
+    broken = target.outbox("broken")
+    broken.deliver = lambda events, is_last: 1 / 0
+    Relay(target.run, [broken, target.outbox()], target.warnings.append).run_once()
+    assert target.messages == [["a"]]
+    assert "alerts are not sent to broken: division by zero" in target.warnings

@@ -9,6 +9,7 @@ written, since an alert about the storage must not wait for the storage.
 """
 
 import contextlib
+import re
 import threading
 import time
 from collections import deque
@@ -62,6 +63,7 @@ class Outbox:
         self._clock = clock
         self._sending = threading.Lock()  # never held while the run folder is touched, which may hang
         self._sent: set[Identity] = set()
+        self._unconfirmed: set[Identity] = set()
         self._marked: set[str] = set()
         self._refused_until: dict[Identity, float] = {}
         self._message_times: deque[float] = deque(maxlen=MAX_MESSAGES)
@@ -133,6 +135,7 @@ class Outbox:
             event
             for event in events
             if not self.has_sent(event)
+            and identity_of(event) not in self._unconfirmed
             and (is_last or self._refused_until.get(identity_of(event), now) <= now)
         ]
         if len(due) <= self._num_allowed():
@@ -169,6 +172,8 @@ class Outbox:
             identities = [identity_of(event) for event in events]
             if failure is None:
                 self._sent.update(identities)
+            elif failure.may_have_arrived:
+                self._unconfirmed.update(identities)
             else:
                 self._refused_until |= dict.fromkeys(identities, self._clock() + _REFUSED_SECONDS)
             return True
@@ -193,7 +198,7 @@ class Outbox:
 
     def _take_lock(self) -> list[str]:
         """Return the URLs of the new lock and of the stale ones; none if another process holds the lock."""
-        names = [name for name in storage.list_names(self._url) if name.startswith(_LOCK)]
+        names = [name for name in storage.list_names(self._url) if re.fullmatch(rf"{_LOCK}\d+", name)]
         numbers = sorted(int(name.removeprefix(_LOCK)) for name in names)
         urls = [storage.join(self._url, f"{_LOCK}{number}") for number in numbers]
         if urls and self._age_seconds(urls[-1]) < _STALE_LOCK_SECONDS:

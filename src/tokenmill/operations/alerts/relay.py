@@ -8,7 +8,7 @@ import contextlib
 import itertools
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from tokenmill import storage
@@ -29,6 +29,15 @@ _CHECK_POLLS = 5
 """Polls from one check of disk and steps to the next."""
 _RECORD_POLLS = 150
 """Polls between tries to record an event that the run folder did not take, each of which logs a warning."""
+
+
+@contextlib.contextmanager
+def warning_on_error(warn: Callable[[str], None], consequence: str) -> Iterator[None]:
+    """Turn any error into a warning, since alerts may end neither the run nor the thread that sends them."""
+    try:
+        yield
+    except Exception as error:
+        warn(f"{consequence}: {' '.join(str(error).split()) or type(error).__name__}")
 
 
 class Relay:
@@ -98,8 +107,10 @@ class Relay:
         with self._guard:
             if name not in self._threads:
                 # a daemon, since a hung file server or mail program must not keep the process
-                self._threads[name] = threading.Thread(target=work, name=name, daemon=True)
-                self._threads[name].start()
+                thread = threading.Thread(target=work, name=name, daemon=True)
+                with warning_on_error(self._warn, "alerts are not sent for now"):  # login hosts limit threads
+                    thread.start()
+                    self._threads[name] = thread
 
     def _poll_folder(self) -> None:
         pause = _POLL_SECONDS if storage.is_local(self._run_url) else _STORE_POLL_SECONDS
@@ -123,17 +134,14 @@ class Relay:
             is_last = self._is_over.is_set()
             events = sorted(self._given.values(), key=lambda event: event.time)
             for outbox in self._outboxes:
-                outbox.send(events, is_last=is_last)
+                with warning_on_error(self._warn, f"alerts are not sent to {outbox.name}"):
+                    outbox.send(events, is_last=is_last)
 
     def _check(self) -> None:
         """Record the new events of the checks."""
         known = {identity_of(event) for event in self._recorded.values()} | self._unrecorded.keys()
-        try:
-            found = self._checks.find_events()
-        except (TokenmillError, OSError, KeyError, ValueError) as error:  # a bad record must not end alerts
-            self._warn(f"disk and steps are not checked for now: {' '.join(str(error).split())}")
-            return
-        self._record([event for event in found if identity_of(event) not in known])
+        with warning_on_error(self._warn, "disk and steps are not checked for now"):
+            self._record([event for event in self._checks.find_events() if identity_of(event) not in known])
 
     def _record(self, events: Sequence[Event]) -> None:
         """Record events; those that a full disk refuses are kept in memory, and sent from there."""
@@ -144,7 +152,10 @@ class Relay:
                 self._unrecorded[identity_of(event)] = event
 
     def _read(self) -> None:
-        with contextlib.suppress(TokenmillError, OSError):  # the checks report it, and the next poll retries
+        with (
+            warning_on_error(self._warn, "the events cannot be read"),
+            contextlib.suppress(TokenmillError, OSError),  # the checks report it, and the next poll retries
+        ):
             self._recorded = self._log.poll()
 
     def _deliver(self, *, is_last: bool) -> None:
@@ -153,12 +164,14 @@ class Relay:
         for event in (*self._recorded.values(), *unrecorded):
             self._show_once(event)
         for outbox in self._outboxes:
-            outbox.send(unrecorded, is_last=is_last)
-            outbox.deliver(self._recorded, is_last=is_last)
+            with warning_on_error(self._warn, f"alerts are not sent to {outbox.name}"):
+                outbox.send(unrecorded, is_last=is_last)
+                outbox.deliver(self._recorded, is_last=is_last)
 
     def _show_once(self, event: Event) -> None:
         with self._guard:
             is_new = identity_of(event) not in self._shown
             self._shown.add(identity_of(event))
         if is_new:
-            self._show(event)
+            with warning_on_error(self._warn, "an alert cannot be shown"):
+                self._show(event)
