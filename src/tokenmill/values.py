@@ -31,6 +31,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast
 
+from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, MissingExtraError
 
 __all__ = [
@@ -538,7 +539,8 @@ def near_module(name: str) -> str:
 
 def _path_hint(module: str) -> str:
     file = f"{module.replace('.', '/')}.py"
-    return f"export PYTHONPATH=FOLDER:$PYTHONPATH, where FOLDER holds {file}"
+    rest = ":$PYTHONPATH" if variable("PYTHONPATH") else ""  # an empty entry means the working folder
+    return f"export PYTHONPATH=FOLDER{rest}, where FOLDER holds {file}"
 
 
 def load_entry(

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 from tokenmill import storage
+from tokenmill.child_python import python_command
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.ledger import JobFolder
@@ -220,8 +221,15 @@ def task_command(launch: Launch, task: int, local_rank: int = 0, python: str = s
 
     Its exit code is 0 if it ended well, 85 if it stopped on request or for its time limit, and else 1.
     """
-    words = [python, "-u", "-m", "tokenmill.executors.worker", "--job-folder", launch.folder.url]
-    words += ["--launch", launch.token, "--num-tasks", str(launch.num_tasks)]
+    words = python_command("-u", "-m", "tokenmill.executors.worker", python=python)
+    words += [
+        "--job-folder",
+        launch.folder.url,
+        "--launch",
+        launch.token,
+        "--num-tasks",
+        str(launch.num_tasks),
+    ]
     return [*words, "--task", str(task), "--local-rank", str(local_rank)]
 
 

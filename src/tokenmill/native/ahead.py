@@ -25,6 +25,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from tokenmill.child_python import python_command
 from tokenmill.native import optional
 from tokenmill.native.cache import is_stored, own_folders
 from tokenmill.native.compiling import start_child
@@ -51,7 +52,7 @@ def compile_ahead(recipe: object, *, is_here: bool = True, wait: bool = False) -
     if not is_here:
         print("kernels are compiled by the first tasks, which takes some minutes once", file=sys.stderr)
         return
-    command = [sys.executable, "-m", __name__, *sorted(set(_texts(recipe)) & sections().keys())]
+    command = python_command("-m", __name__, *sorted(set(_texts(recipe)) & sections().keys()))
     # a new session, so that Ctrl-C reaches only this process, which then terminates the child
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
     atexit.register(process.terminate)

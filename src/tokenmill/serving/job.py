@@ -6,7 +6,6 @@ run ──▶ tokenmill serve … ──/health──▶ address.json in the job
 import re
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections import deque
@@ -15,6 +14,7 @@ from http.client import HTTPException
 from urllib.request import ProxyHandler, build_opener
 
 from tokenmill import storage
+from tokenmill.child_python import python_command
 from tokenmill.errors import EndpointError
 from tokenmill.executors.backends.gpus import were_gpus_given
 from tokenmill.executors.job import Task, TaskStopped
@@ -75,7 +75,7 @@ class _Server:
         self._task, self._port = task, 0
         self._lines: deque[str] = deque(maxlen=_NUM_SHOWN)
         everywhere = "0.0.0.0"  # noqa: S104 - a node's name may resolve to loopback; a key is required
-        argv = [sys.executable, "-m", "tokenmill.cli", "serve"]
+        argv = python_command("-m", "tokenmill.cli", "serve")
         if task.job.resources.gpus and were_gpus_given():  # the user's own --device comes later, and wins
             argv += ["--device", "cuda"]
         argv += ["--host", everywhere, "--port", "0", *config.words]

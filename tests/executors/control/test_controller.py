@@ -63,7 +63,7 @@ def test_the_script_is_a_pure_function(tmp_path: Path) -> None:
     assert "#SBATCH --signal=B:USR1@120" in lines
     assert "#SBATCH --requeue" in lines
     assert not [line for line in lines if line.startswith("#SBATCH --export") and "ALL" in line.split(",")]
-    assert lines[-1] == "exec /p/python -u -m tokenmill.cli drive '/runs/a b' --controller gate"
+    assert lines[-1] == "exec /p/python -P -u -m tokenmill.cli drive '/runs/a b' --controller gate"
 
 
 def test_kinds_are_checked() -> None:

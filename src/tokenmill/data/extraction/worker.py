@@ -14,6 +14,7 @@ import weakref
 from dataclasses import dataclass
 from typing import IO
 
+from tokenmill.child_python import python_command
 from tokenmill.data.extraction import child
 from tokenmill.data.extraction.budget import Budget
 from tokenmill.errors import MissingExtraError, TokenmillError
@@ -54,7 +55,7 @@ class Worker:
     ) -> None:
         self._budget = budget or Budget()
         self._command = [
-            *(sys.executable, "-c", _START.format(path=sys.path, module=child.__name__)),
+            *python_command("-c", _START.format(path=sys.path, module=child.__name__)),
             *(extractor, ",".join(sorted(options))),
             *(str(self._budget.max_cpu_seconds), str(self._budget.max_memory_bytes)),
         ]

@@ -4,13 +4,13 @@ import contextlib
 import errno
 import os
 import subprocess
-import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from tokenmill import storage
+from tokenmill.child_python import python_command
 from tokenmill.errors import InputError, StorageError, TokenmillError
 
 __all__: list[str] = []
@@ -47,7 +47,7 @@ def download(archive: Archive, folder: Path, environment: Mapping[str, str] | No
     requirements = folder / "requirements.txt"
     requirements.write_text(f"{archive.package}=={archive.version} --hash=sha256:{archive.sha256}\n")
     kind = ["--only-binary", ":all:", *WHEEL_PLATFORM] if archive.is_wheel else ["--no-binary", ":all:"]
-    command = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--no-build-isolation"]
+    command = python_command("-m", "pip", "download", "--quiet", "--no-deps", "--no-build-isolation")
     command += ["--require-hashes", "--dest", str(folder), *kind, "--requirement", str(requirements)]
     process = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
     if process.returncode == 0:

@@ -13,12 +13,12 @@ import importlib.util
 import json
 import re
 import subprocess
-import sys
 import threading
 from collections.abc import Sequence
 from decimal import Decimal
 from pathlib import Path
 
+from tokenmill.child_python import python_command
 from tokenmill.errors import MissingExtraError, TokenmillError
 
 __all__ = ["MAX_CPU_SECONDS", "check_installed", "compare_values"]
@@ -94,7 +94,7 @@ class _Worker:
     def _start(self) -> None:
         self.close()
         check_installed()
-        command = [sys.executable, "-P", "-W", "ignore", str(Path(__file__).with_name("math_worker.py"))]
+        command = python_command("-W", "ignore", str(Path(__file__).with_name("math_worker.py")))
         # in a session of its own, so that Ctrl-C is left to this process
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True

@@ -14,13 +14,13 @@ import importlib.util
 import itertools
 import logging
 import subprocess
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 from tokenmill import storage
+from tokenmill.child_python import python_command
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch
@@ -88,7 +88,7 @@ def _find_hip() -> str:
 def _count_gpus() -> int:
     """Ask the driver in a subprocess: a process that has initialised CUDA ignores the variable."""
     hip = _find_hip()
-    command = [sys.executable, "-I", "-S", "-c", *([_COUNT_AMD, hip] if hip else [_COUNT])]
+    command = python_command("-I", "-S", "-c", *([_COUNT_AMD, hip] if hip else [_COUNT]))
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=_COUNT_SECONDS, check=False)
     except (OSError, subprocess.TimeoutExpired):

@@ -5,12 +5,15 @@ Python's ``spawn`` runs the main module again in every child, so a script withou
 """
 
 import contextlib
+import multiprocessing.util
 import sys
 import threading
 from collections.abc import Iterator
 from contextvars import ContextVar
 from importlib.machinery import ModuleSpec
 from multiprocessing.process import BaseProcess
+
+from tokenmill.child_python import SAFE_PATH_FLAG
 
 __all__ = ["start_process", "without_main_module"]
 
@@ -28,9 +31,25 @@ def without_main_module() -> Iterator[None]:
         _is_hidden.reset(token)
 
 
+@contextlib.contextmanager
+def _safe_path() -> Iterator[None]:
+    """Keep the working folder off the path of a worker and of multiprocessing's resource tracker.
+
+    Both start by ``python -c``, and import a part of the standard library before they get the path of their
+    parent. multiprocessing has no public way to add a flag.
+    """
+    names = vars(multiprocessing.util)
+    own_flags = names["_args_from_interpreter_flags"]
+    names["_args_from_interpreter_flags"] = lambda: [SAFE_PATH_FLAG, *own_flags()]
+    try:
+        yield
+    finally:
+        names["_args_from_interpreter_flags"] = own_flags
+
+
 def start_process(process: BaseProcess) -> None:
     """Start a process of the ``spawn`` context."""
-    with _lock:
+    with _lock, _safe_path():
         main = sys.modules["__main__"]
         spec = getattr(main, "__spec__", None)
         if _is_hidden.get():

@@ -52,7 +52,7 @@ class UserModules:
     """
 
     def __init__(self, first_folders: Sequence[str] = ()) -> None:
-        self._path = [os.path.abspath(folder) for folder in (*first_folders, *sys.path, "")]
+        self._path = [os.path.abspath(folder) for folder in (*first_folders, *sys.path)]
         self._located: dict[str, list[str]] = {}
         self._files: dict[str, SourceFile] = {}
         self._needs: dict[str, tuple[list[str], list[str]]] = {}

@@ -15,6 +15,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 
 from tokenmill import storage
+from tokenmill.child_python import python_command
 from tokenmill.environment import variable
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import worker
@@ -177,5 +178,5 @@ def restart_frozen(run_url: str, command: str, options: Sequence[str] = ()) -> N
     sys.stdout.flush()
     sys.stderr.flush()
     variables = worker.variables() | {"PYTHONPATH": worker.python_path(path)}
-    words = [sys.executable, "-u", "-m", "tokenmill.cli", *sys.argv[1:], *options]
+    words = python_command("-u", "-m", "tokenmill.cli", *sys.argv[1:], *options)
     os.execve(sys.executable, words, variables)  # noqa: S606

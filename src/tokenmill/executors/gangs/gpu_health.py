@@ -3,11 +3,11 @@
 import contextlib
 import json
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 
+from tokenmill.child_python import python_command
 from tokenmill.errors import NodeError
 from tokenmill.executors.job import Task
 
@@ -54,7 +54,7 @@ def read_driver_version() -> str:
 
 def _probe(indices: Iterable[int]) -> list[dict[str, str]]:
     """The lines of the probe; if it hangs, one more with a fault that names the call."""
-    command = [sys.executable, "-I", "-S", str(Path(__file__).with_name("gpu_probe.py")), *map(str, indices)]
+    command = python_command("-I", "-S", str(Path(__file__).with_name("gpu_probe.py")), *map(str, indices))
     with tempfile.TemporaryFile() as output:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output)
         with contextlib.suppress(subprocess.TimeoutExpired):

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection, Pipe
 from typing import Any
 
+from tokenmill.child_python import same_path_command
 from tokenmill.errors import GangError, TokenmillError
 
 __all__ = ["LeaderLink", "RankProcesses"]
@@ -70,7 +71,7 @@ class RankProcesses:
         ours, theirs = Pipe()
         with theirs:
             process = subprocess.Popen(
-                [sys.executable, "-m", __name__, str(rank), str(theirs.fileno())],
+                same_path_command(__name__, str(rank), str(theirs.fileno())),
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
             )

@@ -6,11 +6,11 @@ The command runs in a process of its own, whose memory for a model is free again
 import json
 import shlex
 import subprocess
-import sys
 import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from tokenmill.child_python import python_command
 from tokenmill.errors import InputError
 from tokenmill.ui.catalog import RunCatalog
 from tokenmill.ui.markup import Html, join, link, note, section, tag
@@ -75,8 +75,7 @@ def render_samples(catalog: RunCatalog, query: Query, allowed_modules: Sequence[
 
 
 def _run_command(words: Sequence[str], paging: Sequence[str], folders: Sequence[str]) -> Mapping[str, Any]:
-    # -P keeps the working folder, which may be a colleague's, off the module path.
-    command = [sys.executable, "-P", "-m", "tokenmill.cli", *words, *paging, "--json"]
+    command = python_command("-m", "tokenmill.cli", *words, *paging, "--json")
     command.append("--device=cpu")  # a GPU of this host may be the training's
     command += [f"--within={folder}" for folder in folders]
     fix = f"on a compute node: {shlex.join(['tokenmill', *words])}"

@@ -67,7 +67,7 @@ def run(config: Config, task: Task) -> None:
     with task.output("seen/variables.txt") as file:
         file.write("|".join(values).encode())
 """
-"""Found only in the working directory."""
+"""Found only by the driver, which freezes it."""
 NOTE = "two words, $(and) 'more'"
 ARRAY = Job(name="j", entry="own_entry.run")
 GANG = replace(ARRAY, layout="gang", resources=Resources(tasks=1))
@@ -193,7 +193,7 @@ def test_a_prefix_comes_with_its_own_options(here: Path, monkeypatch: pytest.Mon
     [words] = commands_of(ARRAY, site_with(here, "prefix", prefix=("ch-run",), **options), here)
     run = here.parent / "run"
     mounts = ["--bind", f"{here}:{here}", "--bind", f"{run}:{run}"]
-    assert words[: words.index("-u")] == [
+    assert words[: words.index("-P")] == [
         "exec",
         "ch-run",
         *mounts,
@@ -208,7 +208,7 @@ def test_a_prefix_comes_with_its_own_options(here: Path, monkeypatch: pytest.Mon
 def test_a_driver_that_is_a_job_stays_on_the_host(here: Path) -> None:
     executor = SlurmExecutor(replace(site_with(here, "pyxis"), python="/host/python"))
     script = controller_script(Controller(run_url="/run", kind="job", token="0" * 8), executor, [])
-    assert "exec /host/python -u -m tokenmill.cli drive" in script
+    assert "exec /host/python -P -u -m tokenmill.cli drive" in script
     assert "container" not in script
 
 
@@ -295,6 +295,7 @@ def start(job: Job, site: Site, here: Path) -> tuple[Launch, "subprocess.Popen[s
     SlurmExecutor(site).launch(launch)
     script = Path(launch.url, "chunk0.sbatch").read_text()
     task = {"SLURM_PROCID": "0", "SLURM_NTASKS": "1", "SLURM_LOCALID": "0"}
+    task["PYTHONPATH"] = f"{os.environ['PYTHONPATH']}:{here}"  # no driver has frozen the entry
     with open(f"{launch.url}/chunk0.1.out", "w", encoding="utf-8") as log:
         return launch, subprocess.Popen(
             ["/bin/bash", "-c", script], env=os.environ | task, stdout=log, stderr=log, text=True

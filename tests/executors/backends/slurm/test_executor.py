@@ -280,4 +280,4 @@ def test_a_run_folder_out_of_reach_of_nodes_is_refused() -> None:
 def test_the_worker_python_is_this_one_unless_the_site_says_otherwise() -> None:
     launch = launch_of(ARRAY, 1)
     script = batch_script(launch, chunks_of(launch, 11)[0], Site(name="s"), ())
-    assert f"exec {sys.executable} -u -m tokenmill.executors.worker" in script
+    assert f"exec {sys.executable} -P -u -m tokenmill.executors.worker" in script

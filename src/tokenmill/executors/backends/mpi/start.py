@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from tokenmill.child_python import python_command, same_path_command
 from tokenmill.errors import MissingExtraError, SubmissionError
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch
@@ -53,14 +54,8 @@ def start_command(starter: MpiLauncher, job: Job, num_ranks: int, words: Sequenc
 
 def rank_command(launch: Launch, starter: MpiLauncher) -> list[str]:
     """The command of one rank."""
-    words = [
-        sys.executable,
-        "-u",
-        "-m",
-        "tokenmill.executors.backends.mpi.rank",
-        "--job-folder",
-        launch.folder.url,
-    ]
+    words = same_path_command("tokenmill.executors.backends.mpi.rank", flags=["-u"])
+    words += ["--job-folder", launch.folder.url]
     words += ["--launch", launch.token, "--ranks", str(launch.num_tasks)]
     # standard input ends with the driver; Open MPI's mpiexec does not pass that on faithfully
     return words if starter.library == "Open MPI" else [*words, "--end-with-stdin"]
@@ -128,7 +123,7 @@ def find_launcher(*, allocated: bool) -> MpiLauncher:
         raise MissingExtraError.of("mpi4py", "mpi", "--executor mpi")
     # in a subprocess: the driver is not a rank, and loading MPI has side effects
     code = "import mpi4py; mpi4py.rc.initialize = False; from mpi4py import MPI"
-    asked = [sys.executable, "-c", f"{code}; print(MPI.Get_library_version())"]
+    asked = python_command("-c", f"{code}; print(MPI.Get_library_version())")
     library = library_of(_output_of(asked, "load an MPI library"))
     if allocated:
         offered = _output_of(["srun", "--mpi=list"], "list the MPI plugins of srun")

@@ -4,7 +4,6 @@ import contextlib
 import hashlib
 import os
 import shlex
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -12,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 from tokenmill import storage
+from tokenmill.child_python import python_command
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError, TokenmillError
 from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit, warn_once
@@ -113,7 +113,7 @@ def controller_script(controller: Controller, executor: _Submitter, after: Seque
         "requeue": True,  # restart the driver if its node fails
     }
     header = [header_line(*flag) for flag in with_site(flags, site, has_gpus=False).items()]
-    words = [site.python or sys.executable, "-u", "-m", "tokenmill.cli", "drive", controller.run_url]
+    words = python_command("-u", "-m", "tokenmill.cli", "drive", controller.run_url, python=site.python)
     lines = ["#!/bin/bash", *header, *setup_lines(site)]
     lines += code_lines(snapshot_path(controller.run_url, read_frozen(controller.run_url)))
     return "\n".join([*lines, "exec " + shlex.join([*words, "--controller", controller.kind]), ""])

@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from tokenmill.child_python import python_command
 from tokenmill.environment import NETWORK_INTERFACE
 from tokenmill.executors.backends.slurm.container import (
     HostView,
@@ -193,9 +194,10 @@ def escaped(path: str) -> str:
 
 
 def _command(launch: Launch, chunk: LaunchChunk, site: Site, view: HostView | None) -> str:
-    python = site.container.python if site.container else site.python or sys.executable
+    python = site.container.python if site.container else site.python
+    options = view.python_options if view else ()
     words = [
-        *(python, "-u", *(view.python_options if view else ()), "-m", "tokenmill.executors.worker"),
+        *python_command("-u", *options, "-m", "tokenmill.executors.worker", python=python),
         *("--job-folder", launch.folder.url, "--launch", launch.token),
         *("--first-task", str(chunk.first_task), "--num-tasks", str(launch.num_tasks)),
         *("--signal-seconds", str(site.signal_seconds)),
@@ -217,7 +219,8 @@ def _supervised(srun: str, launch: Launch, chunk: LaunchChunk, site: Site) -> li
     python = site.python or sys.executable
     module = "tokenmill.executors.backends.slurm.supervisor"
     words = [
-        *(python, "-u", "-m", module, "--job-folder", launch.folder.url, "--launch", launch.token),
+        *python_command("-u", "-m", module, python=python),
+        *("--job-folder", launch.folder.url, "--launch", launch.token),
         *("--segment", str(chunk.segment), "--signal-seconds", str(site.signal_seconds)),
         *("--notice", notice_signal(site.container), "--poll-seconds", f"{site.poll_seconds:g}"),
         *("--spare-nodes", str(launch.asked.spare_nodes)),
@@ -227,7 +230,7 @@ def _supervised(srun: str, launch: Launch, chunk: LaunchChunk, site: Site) -> li
         return [command]
     # The supervisor runs outside of the container, and the nodes of such a site may have no tokenmill there.
     note = f"{python} cannot import tokenmill on this node, so the ranks are not restarted in the allocation"
-    has_module = shlex.join([python, "-c", f"import {module}.restarts"])
+    has_module = shlex.join(python_command("-c", f"import {module}.restarts", python=python))
     return [f"{has_module} 2>/dev/null && {command}", f"echo {shlex.quote(note)}", f"exec {srun}"]
 
 

@@ -27,4 +27,4 @@ export OMP_NUM_THREADS=1
 
 # command
 export SUBMITIT_EXECUTOR=slurm
-exec /opt/python/bin/python -u -m tokenmill.executors.worker --job-folder '/scratch/run 1/100%/jobs/filter-0123456789' --launch 00000000 --first-task 0 --num-tasks 16 --signal-seconds 90
+exec /opt/python/bin/python -P -u -m tokenmill.executors.worker --job-folder '/scratch/run 1/100%/jobs/filter-0123456789' --launch 00000000 --first-task 0 --num-tasks 16 --signal-seconds 90

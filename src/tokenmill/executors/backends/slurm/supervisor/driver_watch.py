@@ -12,12 +12,12 @@ import logging
 import os
 import shlex
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.child_python import python_command
 from tokenmill.environment import variable
 from tokenmill.executors.backends.slurm.queue_view import QueuedJob, controllers_of
 from tokenmill.executors.control.driver_lock import abandoned_lock, mark_substitute, newest_claim
@@ -123,7 +123,7 @@ class DriverWatch:
             mark_substitute(self._run_url)
         self._submitted_at.append(self._clock())
         self._postpone()
-        command = [sys.executable, "-m", "tokenmill.cli", "drive", self._run_url]
+        command = python_command("-m", "tokenmill.cli", "drive", self._run_url)
         command += ["--controller", "job", "--detach"]
         self._submitter = subprocess.Popen(command, stdin=subprocess.DEVNULL), driver
 

@@ -8,11 +8,11 @@ import contextlib
 import logging
 import os
 import subprocess
-import sys
 import time
 from collections.abc import Sequence
 
 from tokenmill import storage
+from tokenmill.child_python import python_command
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.backends.slurm.supervisor.driver_watch import DriverWatch
 from tokenmill.executors.control.outage import outage_event
@@ -143,7 +143,7 @@ class StepWatch:
             is_free = self._sender is None or self._sender.poll() is not None
             if is_due and is_free and driver_of(run_url) is None:
                 self._num_sent, self._num_polls = num_events, 0
-                command = [sys.executable, "-m", "tokenmill.cli", "alerts", run_url, "--send", "--quiet"]
+                command = python_command("-m", "tokenmill.cli", "alerts", run_url, "--send", "--quiet")
                 self._sender = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
             if wait and self._sender is not None:
                 self._sender.wait(_SEND_SECONDS)
