@@ -15,6 +15,7 @@ from tokenmill.alignment.planning.fit import Fit, choose, refusal, setup_of
 from tokenmill.alignment.weights import SCORE, Role
 from tokenmill.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.errors import IdentityError, InputError
+from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
 from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.models.transformer_config import TransformerConfig
@@ -147,6 +148,7 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
     with (
         compute_settings(device, num_threads=options.num_threads, products="exact"),
         triton_kernels(is_on=options.triton),
+        report_isolations(task),
         connect(task, mesh, device, timeout_seconds=options.gang_timeout_seconds) as world,
     ):
         gpus = gather_gpu_limits(task, world, wants_triton=options.triton)

@@ -12,6 +12,7 @@ from tokenmill import config, recipes, storage
 from tokenmill.api.options import print_warning
 from tokenmill.checkpoint_index import list_steps
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.evaluation.grading.sandbox_warnings import check_sandboxes
 from tokenmill.executors.backends.capabilities import ChecksRequests
 from tokenmill.executors.graph import Node, lay_out, source_of
 from tokenmill.executors.job import Job, Recipe, Resources
@@ -194,7 +195,12 @@ def _check_jobs(
     refused: dict[str, JobEstimate] = {}
     for job in recipe.jobs:
         function, cls = config.load_entry(job.entry)
-        if job.name in complete or not is_planned(function):
+        if job.name in complete:
+            continue
+        built = config.build(cls, job.config, job.name)
+        for warning in check_sandboxes(built, f"jobs.{job.name}.config"):
+            warn(f"{job.name}: {warning}")
+        if not is_planned(function):
             continue
         request = EstimateRequest(
             num_tasks=max(1, job.resources.tasks),
@@ -204,9 +210,7 @@ def _check_jobs(
             is_gang=job.layout == "gang",
             origins=origins[job.name],
         )
-        findings = _check_unless_begun(
-            function, config.build(cls, job.config, job.name), request, nodes[job.name]
-        )
+        findings = _check_unless_begun(function, built, request, nodes[job.name])
         for warning in findings.warnings:
             warn(f"{job.name}: {warning}")
         if error := findings.refusal:

@@ -47,6 +47,7 @@ class EvaluateKeywords(DriverKeywords, total=False):
     samples: int
     temperature: float
     allow_code: bool
+    isolation: str
     lengths: Sequence[int]
     context: int
     truncate: bool

@@ -65,6 +65,9 @@ class BenchmarkOptions:
     allow_code: Annotated[
         bool, typer.Option("--allow-code", help="Run generated programs, in the sandbox.")
     ] = False
+    isolation: Annotated[
+        str, _option("--isolation", "Of the sandbox; confined refuses nodes that cannot confine.", "NAME")
+    ] = "best"
     lengths: Annotated[list[str] | None, _option("--lengths", "Context lengths of RULER.", "N,N")] = None
     context: Annotated[int, _option("--context", "Context length; by default that of the training.")] = 0
     truncate: Annotated[

@@ -12,6 +12,7 @@ from typing import Literal
 from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.journal import CheckResult
 from tokenmill.doctor.pairs import ranks_by_node
+from tokenmill.evaluation.grading.sandbox import describe_gaps
 from tokenmill.executors.failures import at_fault
 from tokenmill.html import units
 
@@ -60,6 +61,7 @@ def find(evidence: Evidence, *, settle_seconds: float | None = None) -> list[Fin
     """All findings, faults first; ``settle_seconds`` is the site's, if there is one."""
     found = [*_ending(evidence), *_broken(evidence), *_slow_devices(evidence), *_slow_links(evidence)]
     found += [*_differences(evidence), *_occupied(evidence), *_slow_folder(evidence, settle_seconds)]
+    found += _weak_sandboxes(evidence)
     return sorted(found, key=lambda finding: finding.kind == "warning")
 
 
@@ -287,6 +289,19 @@ def _differences(evidence: Evidence) -> Iterator[Finding]:
         if evidence.is_gpu and (ranks := [rank for rank, value in facts.get(key, {}).items() if not value]):
             text = f"{evidence.describe(ranks)}: no {key}, so torch's slower operations replace the kernels"
             yield Finding(kind="warning", text=text, fix=fix)
+
+
+def _weak_sandboxes(evidence: Evidence) -> Iterator[Finding]:
+    """Warn of nodes that do not confine generated programs; other jobs can use them."""
+    refusals = evidence.values("node/sandbox", "refusal")
+    ranks_by_text: dict[str, list[int]] = {}
+    for rank, isolation in evidence.values("node/sandbox", "isolation").items():
+        texts = [refusals[rank]] if rank in refusals else describe_gaps([isolation])
+        for text in texts:
+            ranks_by_text.setdefault(text, []).append(rank)
+    fix = "for benchmarks and rewards that run code, ask for user namespaces or a kernel with Landlock"
+    for text, ranks in ranks_by_text.items():
+        yield Finding(kind="warning", text=f"{evidence.describe(ranks)}: {text}", fix=fix)
 
 
 def _occupied(evidence: Evidence) -> Iterator[Finding]:

@@ -1,4 +1,4 @@
-"""Checks of one rank's node: versions, the run folder, and the speed of matmuls and memory."""
+"""Checks of one rank's node: versions, the sandbox, the run folder, and the speed of matmuls and memory."""
 
 import contextlib
 import hashlib
@@ -17,7 +17,8 @@ from tokenmill import storage
 from tokenmill.doctor.journal import CheckJournal, CheckResult
 from tokenmill.doctor.timing import best_seconds, sustained_rate
 from tokenmill.environment import variable
-from tokenmill.errors import StorageError
+from tokenmill.errors import ConfigError, StorageError
+from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.job import Task
 
@@ -68,6 +69,14 @@ def versions() -> CheckResult:
         "kernel": platform.release(),
         **{name: version for name, version in optional.items() if version},
     }
+
+
+def try_sandbox() -> CheckResult:
+    """Return the isolation that generated programs get on this node, or the reason why none can run."""
+    try:
+        return {"isolation": Sandbox(SandboxConfig(allow=True)).find_isolation()}
+    except ConfigError as error:
+        return {"isolation": "", "refusal": f"{error.what} ({error.got})"}
 
 
 def device_facts(device: torch.device, dtype: torch.dtype) -> CheckResult:

@@ -31,6 +31,9 @@ def check_rank(config: DoctorConfig, task: Task) -> None:
     task.world.timeout_seconds += task.job.resources.hang_seconds
     with journal.check("node/versions") as result:
         result.update(node_checks.versions())
+    if task.local_rank == 0:
+        with journal.check("node/sandbox") as result:
+            result.update(node_checks.try_sandbox())
     task.world.barrier()  # imports take each rank another time, and the next check may end the gang
     with journal.check("node/device", is_fatal=True) as facts:
         device = _own_device(task)

@@ -10,7 +10,7 @@ from tokenmill import __version__, storage
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.backend import ModelBackend, Question, open_backend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
-from tokenmill.evaluation.grading.answers import ONLY_REASONING, TIMEOUT, check_judge
+from tokenmill.evaluation.grading.answers import ONLY_REASONING, PYTHON, TIMEOUT, check_judge
 from tokenmill.evaluation.grading.replies import opened_reasoning
 from tokenmill.evaluation.grading.sandbox import Sandbox
 from tokenmill.evaluation.journal import Journal
@@ -177,8 +177,11 @@ def check_questions(questions: Sequence[Question], config: EvaluateConfig) -> No
         if (question.task, question.id) in seen:
             raise duplicate_item_error({"task": question.task, "id": question.id})
         seen.add((question.task, question.id))
+    sandbox = Sandbox(config.writing.sandbox)
     for judge in {question.judge for question in questions if isinstance(question, Problem)}:
-        check_judge(judge, Sandbox(config.writing.sandbox))
+        check_judge(judge, sandbox)
+        if judge == PYTHON:
+            sandbox.find_isolation()
 
 
 def evaluate_resumably(

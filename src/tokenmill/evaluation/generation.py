@@ -19,7 +19,7 @@ from tokenmill.evaluation.grading.replies import (
     opened_reasoning,
     reply_limits,
 )
-from tokenmill.evaluation.grading.sandbox import Sandbox
+from tokenmill.evaluation.grading.sandbox import Sandbox, record_isolations
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.scoring import num_shared
 from tokenmill.evaluation.tasks.items import Problem
@@ -53,7 +53,8 @@ def score_problems(
     sandbox = Sandbox(config.sandbox)
     for index, response in ask(problems):
         problem = problems[index]
-        grades = judge([problem] * len(response.texts), response.texts, sandbox, is_chat=response.is_chat)
+        with record_isolations() as isolations:
+            grades = judge([problem] * len(response.texts), response.texts, sandbox, is_chat=response.is_chat)
         yield {
             "kind": "answer",
             "task": problem.task,
@@ -68,6 +69,7 @@ def score_problems(
             "scores": sample_metrics(grades, config.pass_at),
             "num_tokens": response.num_tokens,
             "dropped_tokens": response.dropped_tokens,
+            **({"isolation": sorted(isolations)} if isolations else {}),
             **answer_fields(problem, response, [not one.is_parsed for one in grades]),
         }
 

@@ -184,7 +184,7 @@ class Benchmarking:
             "num_samples": num_samples,
             "pass_at": sorted({1, num_samples}),
             "sampling": {"temperature": temperature, "top_p": self._suite.generation.top_p},
-            "sandbox": {"allow": options.allow_code},
+            "sandbox": {"allow": options.allow_code, "isolation": options.isolation},
             "chat_template_kwargs": options.chat_template_kwargs,
         }
         values = {"suite": options.suite, "max_items": options.limit, "as_chat": self._is_chat}
@@ -220,7 +220,7 @@ class Benchmarking:
             top_p=self._suite.generation.top_p if self._suite.generation.temperature else None,
             lengths=self._lengths,
             include=options.include,
-            sandbox=SandboxConfig(allow=options.allow_code),
+            sandbox=SandboxConfig(allow=options.allow_code, isolation=options.isolation),
         )
 
     def _requests(self) -> str:

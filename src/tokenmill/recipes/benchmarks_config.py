@@ -5,7 +5,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill.values import check_range
+from tokenmill.evaluation.grading.sandbox import IsolationChoice
+from tokenmill.values import added, check_range
 
 __all__ = ["COMMAND", "RANKING_JOB", "BenchmarkedModel", "BenchmarksConfig", "job_name"]
 
@@ -50,6 +51,8 @@ class BenchmarksConfig:
     """Sampling temperature; None: the suite's, or 0.6 for several samples."""
     allow_code: bool = False
     """Run generated programs, in the sandbox."""
+    isolation: IsolationChoice = added("best")  # noqa: RUF009 - a string
+    """Isolation of the sandbox; ``confined`` refuses nodes on which files or the network stay open."""
     lengths: tuple[int, ...] = ()
     """Context lengths of RULER in tokens; empty: the suite's."""
     context: int = 0

@@ -19,6 +19,7 @@ import pytest
 
 import tokenmill
 from tokenmill.errors import ConfigError
+from tokenmill.evaluation.grading.confinement import find_landlock_abi
 from tokenmill.evaluation.grading.sandbox import Isolation, Sandbox, SandboxConfig
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="programs run on Linux only")
@@ -42,15 +43,21 @@ def python_for_all() -> str:
     pytest.skip("no Python that a user without rights can start")
 
 
-@pytest.fixture(params=["namespaces", "limits"])
+def best_without_namespaces() -> str:
+    return "landlock" if find_landlock_abi() else "seccomp"
+
+
+@pytest.fixture(params=["namespaces", "landlock", "limits"])
 def isolation(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Isolation:
     if request.param == "namespaces":
         if not can_make_namespaces():
             pytest.skip("this kernel gives this user no namespaces")
         return "namespaces"
+    if request.param == "landlock" and not find_landlock_abi():
+        pytest.skip("this kernel has no Landlock")
     if os.getuid() == 0:
         monkeypatch.setattr(sys, "executable", python_for_all())
-    return "limits"
+    return request.param
 
 
 @pytest.fixture
@@ -100,7 +107,7 @@ def test_a_limit_of_nothing(limit: str) -> None:
 def test_a_program_runs_in_the_best_isolation() -> None:
     result = Sandbox(SandboxConfig(allow=True)).run("print('hello')")
     assert (result.outcome, result.output, result.error) == ("passed", "hello\n", "")
-    assert result.isolation == ("namespaces" if can_make_namespaces() else "limits")
+    assert result.isolation == ("namespaces" if can_make_namespaces() else best_without_namespaces())
 
 
 ENDS = {
@@ -236,8 +243,8 @@ def test_the_network_is_out_of_reach(make: MakeSandbox, isolation: Isolation) ->
     with socket.create_server(("127.0.0.1", 0)) as server:
         program = f"import socket; socket.create_connection({server.getsockname()!r}, timeout=5)"
         result = make().run(program)
-    # without namespaces the same program gets through: the server does answer
-    assert result.outcome == ("failed" if isolation == "namespaces" else "passed"), result
+    # with limits alone the same program gets through: the server does answer
+    assert result.outcome == ("passed" if isolation == "limits" else "failed"), result
 
 
 @pytest.mark.parametrize("isolation", ["namespaces"], indirect=True)
@@ -285,13 +292,15 @@ else:
 
 
 @pytest.mark.skipif(os.getuid() != 0 or not shutil.which("setpriv"), reason="takes a right away from root")
-def test_without_namespaces_limits_must_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_namespaces_the_next_isolation_is_taken(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     weak = tmp_path / "python"
     drop = "--bounding-set=-sys_admin --inh-caps=-sys_admin"
     weak.write_text(f'#!/bin/sh\nexec setpriv {drop} {python_for_all()} "$@"\n')
     weak.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(weak))
     result = Sandbox(SandboxConfig(allow=True)).run("pass")
-    assert (result.outcome, result.isolation) == ("passed", "limits")
+    assert (result.outcome, result.isolation) == ("passed", best_without_namespaces())
     result = Sandbox(SandboxConfig(allow=True, isolation="namespaces")).run("pass")
     assert (result.outcome, result.error) == ("refused", "[Errno 1] unshare: Operation not permitted")

@@ -19,7 +19,7 @@ from trained import TrainedModel, pieces_of
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis.pairs import compare_pairs, pair
 from tokenmill.evaluation.analysis.tables import table_of
-from tokenmill.evaluation.grading.sandbox import SandboxConfig
+from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 from tokenmill.evaluation.harness import catalog, jobs
 from tokenmill.evaluation.harness.answering import HarnessAnswerer
 from tokenmill.evaluation.harness.config import HarnessConfig
@@ -310,6 +310,7 @@ def test_programs_run_in_the_sandbox(
     config = define("code", built_in("humaneval/humaneval_plus.yaml"), CODE, as_chat=as_chat, sandbox=ALLOWED)
     entry, _, _ = scripted(config, reply)
     assert entry["metrics"][entry["metric"]]["value"] == score
+    assert entry["isolation"] == [Sandbox(ALLOWED).find_isolation()]
     with pytest.raises(ConfigError, match="not allowed"):
         write_requests(replace(config, sandbox=SandboxConfig()))
 

@@ -317,6 +317,9 @@ class Rewards:
 
     def __init__(self, rewards: Sequence[Reward], session: Session) -> None:
         self._rewards, self._session = rewards, session
+        for reward in rewards:
+            if isinstance(reward, CheckerReward) and reward.checker == "python":
+                Sandbox(reward.sandbox).find_isolation()  # refuses before anything is sampled
         self.counts = Counter[str]()
         pieces = session.task.inputs(TOKENIZER_INPUT)
         self._reader = load_tokenizer(pieces, where=TOKENIZER_INPUT) if pieces else None

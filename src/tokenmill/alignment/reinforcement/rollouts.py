@@ -33,6 +33,7 @@ from tokenmill.alignment.reinforcement.sampling import SampleRequest, sample_par
 from tokenmill.alignment.reinforcement.vllm_sampler import check_vllm, estimate_vllm, sample_with_vllm
 from tokenmill.alignment.session import Session
 from tokenmill.errors import ConfigError, GangError, InputError, JobError, TokenmillError
+from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -290,7 +291,7 @@ def run(config: RolloutsConfig, task: Task) -> None:
         backend = _open_vllm(config.vllm, training, task, tokenizer)
     else:
         backend = _open_engine(training, task, tokenizer)
-    with threads(training.num_threads), backend as load:
+    with threads(training.num_threads), report_isolations(task), backend as load:
         _Sampler(config, training, task, folder, load).run()
 
 

@@ -44,6 +44,7 @@ _OPTIONS = {
         f"benchmarks.chat_template_kwargs={_NO_THINKING}",
         f"--chat-template-kwargs '{_NO_THINKING}'",
     ),
+    "sandbox.isolation=": ("benchmarks.isolation=", "--isolation "),
     "engine.seq_len": ("benchmarks.context", "--context"),
     "as_chat=true": ("benchmarks.chat=true", "--chat"),
     "as_chat=false": ("benchmarks.chat=false", "--no-chat"),
@@ -260,9 +261,8 @@ def warnings_of(models: Models, fixes: Fixes = "job") -> list[str]:
         for name, task in tasks:
             for text in result["tasks"][task].get("warnings", ()):
                 label = f"{model}, {task}" if len(models) > 1 else task
-                causes.setdefault((model, name, text.partition(" answers ")[2]), []).append(
-                    f"{label}: {text}"
-                )
+                cause = text.split(" answers ", 1)[-1]
+                causes.setdefault((model, name, cause), []).append(f"{label}: {text}")
     warnings = [
         first + (f" (likewise {len(rest)} more of {name})" if rest else "")
         for (_, name, _), (first, *rest) in causes.items()

@@ -4,6 +4,8 @@ replies, programs   find the answer, or the code, in the reply of a chat or thin
 answers             compares an answer with the references
 math_values         compares mathematical expressions, in the process ``math_worker``
 sandbox             runs generated programs, under the process ``sandbox_supervisor``
+confinement         the sandbox's Landlock rights and seccomp filter
+sandbox_warnings    says in plans and reports what the sandbox leaves open
 diagnosis           warns of answers that were cut off or not found
 """
 

@@ -26,7 +26,7 @@ from types import MappingProxyType
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.grading.math_values import check_installed, compare_values
 from tokenmill.evaluation.grading.programs import chat_program
-from tokenmill.evaluation.grading.sandbox import ProgramResult, Sandbox, SandboxConfig
+from tokenmill.evaluation.grading.sandbox import ProgramResult, Sandbox, SandboxConfig, refusal_error
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.tokens.chat.parsing import final_answer
 
@@ -301,12 +301,7 @@ def _grade_program(result: ProgramResult | None) -> GradedAnswer:
     if result is None:
         return GradedAnswer(extracted=None, right=False, scores={"passed": 0.0}, remark=NO_CODE)
     if result.outcome == "refused":
-        raise ConfigError(
-            "a program cannot be run",
-            where="sandbox",
-            got=result.error,
-            fix="set isolation: best; if root runs this, install Python where every user can start it",
-        )
+        raise refusal_error(result)
     passed = result.outcome == "passed"
     remark = "" if passed else ": ".join(filter(None, [result.outcome, result.error]))
     return GradedAnswer(extracted=None, right=passed, scores={"passed": float(passed)}, remark=remark)

@@ -12,6 +12,7 @@ from typing import Any
 
 from tokenmill.evaluation.grading.answers import PYTHON
 from tokenmill.evaluation.grading.replies import ModelResponse, has_reasoning
+from tokenmill.evaluation.grading.sandbox import describe_gaps
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.tokens.chat.parsing import final_answer
@@ -82,8 +83,11 @@ def diagnose(records: Sequence[Record], entry: Mapping[str, Any]) -> dict[str, A
 
     A chat model does not copy the ``#### 72`` of few-shot examples, so its primary metric goes by value.
     """
+    isolations = sorted({name for record in records for name in record.get("isolation", ())})
+    gaps = describe_gaps(isolations)
+    of_sandbox = {"isolation": isolations, "warnings": gaps} if isolations else {}
     if not all("finish_reasons" in record for record in records):
-        return {}
+        return of_sandbox
     reasons = [reason for record in records for reason in record["finish_reasons"]]
     metric = entry.get("metric", _BY_VALUE)
     is_strict = metric == _STRICT and _BY_VALUE in entry["metrics"]
@@ -103,7 +107,8 @@ def diagnose(records: Sequence[Record], entry: Mapping[str, Any]) -> dict[str, A
         "num_answers": len(reasons),
         "num_truncated_answers": sum(reason != "stop" for reason in reasons),
         "num_unparsed_answers": sum(sum(record["unparsed"]) for record in records),
-        "warnings": warnings,
+        **of_sandbox,
+        "warnings": gaps + warnings,
     }
 
 

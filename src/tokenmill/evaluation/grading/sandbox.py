@@ -2,18 +2,19 @@
 
     programs ──run_many──▶ for each a process, an empty folder and limits ──▶ results, in order
 
-What a program can still do depends on the isolation that its result names::
+The isolations, the strongest first; ``docs/sandbox.md`` has the details::
 
-                                              namespaces   limits
-    exceed its limits                         no           no
-    gain privileges, dump core                no           no
-    leave processes behind                    no           unlikely: orphans are killed
-    access outside files and processes        no           those that its user may
-    use the network                           no           yes
+                    outside files   network   outside processes
+    namespaces      closed          closed    closed
+    landlock        closed          closed    closed              Landlock and seccomp
+    landlock-only   partly closed   open      partly closed
+    seccomp         open            closed    partly closed
+    limits          open            open      open
 
-If root runs the sandbox, that user is an unused one; otherwise it is yours, and the program can kill or
-change whatever you can. Namespaces are only as safe as the kernel: use a virtual machine for programs that
-may attack it. Memory and CPU time are limited per process, and the number of processes is limited too.
+A process chooses once, by an empty program, so that neither a later failure nor a generated program can
+lower the isolation. If root runs the sandbox, programs run as an unused user; otherwise as you. Every
+isolation is only as safe as the kernel: use a virtual machine for programs that may attack it. Memory and CPU
+time are limited per process, and the number of processes is limited too.
 
 A program shares its interpreter with the tests that judge it: ending early does not pass them, but a program
 written to deceive them can. Programs are those of HumanEval and their like (Chen et al., arXiv 2107.03374).
@@ -21,28 +22,59 @@ written to deceive them can. Programs are those of HumanEval and their like (Che
 
 import contextlib
 import dataclasses
+import errno
+import functools
 import json
+import logging
 import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal, get_args
 
 from tokenmill.errors import ConfigError
+from tokenmill.evaluation.grading import confinement
 from tokenmill.values import check_range
 
 __all__ = ["Isolation", "Outcome", "ProgramResult", "Sandbox", "SandboxConfig"]
 
 Outcome = Literal["passed", "failed", "timeout", "memory", "refused"]
-Isolation = Literal["namespaces", "limits"]
+Isolation = Literal["namespaces", "landlock", "landlock-only", "seccomp", "limits"]
+IsolationChoice = Literal["best", "confined", Isolation]
+
+GAPS = {
+    "landlock-only": "use the network, change the modes and times of your files, and on older kernels "
+    "truncate them and kill your processes",
+    "seccomp": "read, change and delete the files of your account",
+    "limits": "read, change and delete the files of your account, use the network and kill your processes",
+}
+"""The actions that each of the weaker isolations does not stop."""
+_CANDIDATES = {"best": get_args(Isolation), "confined": ("namespaces", "landlock")}
+_UNAVAILABLE = (
+    *(errno.EPERM, errno.EACCES, errno.EROFS),  # forbidden by the site or the container
+    *(errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP, errno.ENODEV, errno.ENOENT),  # not in this kernel
+    *(errno.ENOSPC, errno.EUSERS, errno.E2BIG),  # user.max_*_namespaces is 0, or the nesting is too deep
+)
+"""Errors that mean that a node lacks an isolation, unlike a shortage of processes or memory."""
+_PAUSES_SECONDS = (0.0, 0.05, 0.25)
+"""The pause before each try to start a program."""
 
 _SUPERVISOR = Path(__file__).resolve().with_name("sandbox_supervisor.py")
 _GRACE_SECONDS = 60
 """Allowance for starting and stopping the supervisor on a busy machine."""
+
+_log = logging.getLogger(__name__)
+_lock = threading.Lock()
+_chosen: dict[tuple[str, str], Isolation] = {}
+"""The isolation of this process, by interpreter and by the option ``isolation``."""
+_recordings: dict[int, Counter[str]] = {}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,8 +87,9 @@ class SandboxConfig:
 
     allow: bool = False
     """Permission to run model-generated programs on this machine."""
-    isolation: Literal["best", "namespaces", "limits"] = "best"
-    """``namespaces``: refuse to run without kernel namespaces; ``best``: fall back to ``limits``."""
+    isolation: IsolationChoice = "best"
+    """``best``: the strongest that the node has, with a warning if it leaves files or the network open;
+    ``confined``: refuse to run in that case; any other: exactly that one."""
     cpu_seconds: int = 5
     """CPU time of a program; does not depend on the load of the machine."""
     wall_seconds: float = 30.0
@@ -105,7 +138,6 @@ class Sandbox:
 
     def __init__(self, config: SandboxConfig) -> None:
         self._config = config
-        self._isolation: Isolation = "limits" if config.isolation == "limits" else "namespaces"
 
     def check_allowed(self) -> None:
         """Make sure that programs may run.
@@ -125,6 +157,18 @@ class Sandbox:
                 "or leave out the tasks that run programs",
             )
 
+    def find_isolation(self) -> Isolation:
+        """Return the isolation that programs get on this machine.
+
+        Raises:
+            ConfigError: programs may not run, or cannot with the isolation that the config asks for.
+        """
+        self.check_allowed()
+        trial = self._choose()
+        if trial.outcome == "refused":
+            raise refusal_error(trial)
+        return trial.isolation
+
     def run(self, program: str) -> ProgramResult:
         """Run one program; see ``run_many``."""
         return self.run_many([program])[0]
@@ -136,18 +180,58 @@ class Sandbox:
             ConfigError: programs may not run.
         """
         self.check_allowed()
+        wanted = self._config.isolation
+        if wanted == "best" or wanted == "confined":  # noqa: PLR1714 - narrows the type
+            trial = self._choose()
+            if trial.outcome == "refused":
+                return [trial] * len(programs)
+            isolation = trial.isolation
+        else:
+            isolation = wanted
+        _warn_once(isolation)
         with ThreadPoolExecutor(self._config.num_workers) as pool:
-            return list(pool.map(self._run, programs))
+            results = list(pool.map(functools.partial(self._run, isolation), programs))
+        with _lock:
+            for used in _recordings.values():
+                used.update(result.isolation for result in results if result.outcome != "refused")
+        return results
 
-    def _run(self, program: str) -> ProgramResult:
-        result = self._run_in(self._isolation, program)
-        if result.outcome == "refused" and self._config.isolation == "best":
-            self._isolation = "limits"
-            result = self._run_in("limits", program)
+    def _choose(self) -> ProgramResult:
+        """Return the result of an empty program in the strongest accepted isolation, or a refusal."""
+        wanted = self._config.isolation
+        key = (sys.executable, wanted)
+        # With the default limits, the choice depends on the node alone.
+        sandbox = Sandbox(SandboxConfig(allow=True, environment=self._config.environment))
+        candidates: Sequence[Any] = _CANDIDATES.get(wanted, (wanted,))
+        reasons = []
+        with _lock:
+            if key in _chosen:
+                return ProgramResult(outcome="passed", isolation=_chosen[key])
+            for isolation in candidates:
+                trial = sandbox._run(isolation, "")
+                if trial.outcome == "passed":
+                    _chosen[key] = isolation
+                    return trial
+                reasons.append(f"{isolation}: {trial.error or trial.outcome} {trial.output}".strip())
+                if not any(f"[Errno {number}]" in trial.error for number in _UNAVAILABLE):
+                    break
+        return ProgramResult(outcome="refused", error="; ".join(reasons), isolation=candidates[0])
+
+    def _run(self, isolation: Isolation, program: str) -> ProgramResult:
+        """Run a program; one that does not start is tried again in the same isolation."""
+        try:
+            rules = _build_confinement(isolation)
+        except OSError as error:
+            return ProgramResult(outcome="refused", error=str(error), isolation=isolation)
+        for seconds in _PAUSES_SECONDS:
+            time.sleep(seconds)
+            result = self._run_in(isolation, program, rules)
+            if result.outcome != "refused":
+                break
         return result
 
-    def _run_in(self, isolation: Isolation, program: str) -> ProgramResult:
-        request = {**dataclasses.asdict(self._config), "program": program, "isolation": isolation}
+    def _run_in(self, isolation: Isolation, program: str, rules: Mapping[str, Any]) -> ProgramResult:
+        request = {**dataclasses.asdict(self._config), **rules, "program": program, "isolation": isolation}
         request["packages"] = [os.path.abspath(folder) for folder in self._config.packages]
         with (
             _empty_folder() as folder,
@@ -176,6 +260,62 @@ class Sandbox:
             reason = errors.decode(errors="replace").strip().rpartition("\n")[2]
             return ProgramResult(outcome="refused", error=reason, isolation=isolation)
         return ProgramResult(**json.loads(report), isolation=isolation)
+
+
+def _build_confinement(isolation: Isolation) -> dict[str, Any]:
+    """Return ``landlock`` and ``seccomp`` of the supervisor's request; raises OSError if one is missing."""
+    rules: dict[str, Any] = {}
+    abi = 0
+    if isolation in ("landlock", "landlock-only"):
+        abi = confinement.find_landlock_abi()
+        if not abi:
+            raise OSError(errno.ENOSYS, "the kernel has no Landlock, or has it switched off")
+        rules["landlock"] = confinement.build_ruleset(abi)
+    if isolation in ("landlock", "seccomp"):
+        machine = confinement.find_machine()
+        if machine not in confinement.ARCHITECTURES:
+            raise OSError(errno.ENOSYS, f"tokenmill has no seccomp filter for {machine}")
+        rules["seccomp"] = confinement.build_filter(machine, abi)
+    return rules
+
+
+def refusal_error(result: ProgramResult) -> ConfigError:
+    """Return the error for a program that was refused."""
+    return ConfigError(
+        "a program cannot be run in the sandbox",
+        where="sandbox",
+        got=result.error,
+        fix="use nodes with user namespaces or Landlock, which tokenmill doctor shows, or accept less with "
+        "isolation: best; if root runs this, install Python where every user can start it",
+    )
+
+
+def describe_gaps(isolations: Iterable[str], option: str = "sandbox.isolation=confined") -> list[str]:
+    """Return a warning for each of the isolations that leaves something open."""
+    return [
+        f"generated programs are not confined: with the sandbox's isolation {name} they can {GAPS[name]}. "
+        f"Refuse that with {option}"
+        for name in sorted(GAPS.keys() & isolations)
+    ]
+
+
+@functools.cache
+def _warn_once(isolation: Isolation) -> None:
+    for text in describe_gaps([isolation]):
+        _log.warning("%s", text)
+
+
+@contextlib.contextmanager
+def record_isolations() -> Iterator[Counter[str]]:
+    """Count the programs that any sandbox of this process runs within the block, by isolation."""
+    used = Counter[str]()
+    with _lock:
+        _recordings[id(used)] = used
+    try:
+        yield used
+    finally:
+        with _lock:
+            del _recordings[id(used)]
 
 
 @contextlib.contextmanager

@@ -6,7 +6,8 @@
 This file runs as a script, without the package and without the caller's environment. With namespaces
 (unshare(2)), init is PID 1 in them: it builds the root file system that the program sees, and nothing
 outlives it. Without them there is no init; the supervisor adopts the program's orphans
-(PR_SET_CHILD_SUBREAPER, prctl(2)) and kills them.
+(PR_SET_CHILD_SUBREAPER, prctl(2)) and kills them, and the program's process applies the Landlock rights and
+the seccomp filter of the request (see ``confinement``). If any step fails, the program is not run.
 """
 
 import contextlib
@@ -15,6 +16,7 @@ import json
 import os
 import resource
 import signal
+import struct
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -29,6 +31,11 @@ _READ_ONLY, _NO_SETUID, _NO_DEVICES, _NO_PROGRAMS, _REMOUNT = 1, 2, 4, 8, 32
 _BIND, _RECURSIVE, _PRIVATE = 1 << 12, 1 << 14, 1 << 18
 # PR_SET_* of sys/prctl.h
 _DEATH_SIGNAL, _SUBREAPER, _NO_NEW_PRIVILEGES = 1, 36, 38
+_SECCOMP, _FILTER_MODE = 22, 2
+# linux/landlock.h, and the numbers of its calls, which libc does not wrap
+_LANDLOCK_CALLS = {"create_ruleset": 444, "add_rule": 445, "restrict_self": 446}
+_EXECUTE, _WRITE_FILE, _READ_FILE, _READ_FOLDER = 1, 2, 4, 8
+_PATH_BENEATH = 1
 
 _SYSTEM = ("/bin", "/lib", "/lib32", "/lib64", "/sbin", "/usr", "/nix/store", "/gnu/store")
 _SYSTEM_FILES = ("/etc/ld.so.cache", "/dev/null", "/dev/zero", "/dev/random", "/dev/urandom")
@@ -69,7 +76,7 @@ run(*map(int, sys.argv[1:]))
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def _call(name: str, *arguments: int | str) -> None:
+def _call(name: str, *arguments: int | str | bytes) -> None:
     """Call a libc function; raises OSError unless it returns 0."""
     plain = [ctypes.c_ulong(one) if isinstance(one, int) else os.fsencode(one) for one in arguments]
     if getattr(_libc, name)(*plain):
@@ -81,7 +88,8 @@ class SandboxSupervisor:
     """Runs the program of a request under its limits.
 
     Args:
-        order: ``program``, ``isolation``, and the limits of ``sandbox.SandboxConfig``.
+        order: ``program``, ``isolation``, the limits of ``sandbox.SandboxConfig``, and optionally
+            ``landlock`` and ``seccomp``.
     """
 
     def __init__(self, order: dict[str, Any]) -> None:
@@ -160,13 +168,15 @@ class SandboxSupervisor:
         os._exit(128 - code if code < 0 else code)
 
     def _exec_program(self) -> NoReturn:
+        _call("prctl", _NO_NEW_PRIVILEGES, 1, 0, 0, 0)
+        if "landlock" in self._request:
+            _restrict_files([self._python, *_readable_paths(self._request)], **self._request["landlock"])
         self._set_limits()
         if os.getuid() != self._user:
             os.chown(".", self._user, self._user)
             os.setgroups([])
             os.setresgid(*[self._user] * 3)
             os.setresuid(*[self._user] * 3)
-        _call("prctl", _NO_NEW_PRIVILEGES, 1, 0, 0, 0)
         _call("prctl", _DEATH_SIGNAL, signal.SIGKILL, 0, 0, 0)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
         for file, number in ((os.open("/dev/null", os.O_RDONLY), 0), (self._output, 1), (self._output, 2)):
@@ -182,6 +192,8 @@ class SandboxSupervisor:
         }
         numbers = map(str, (self._program, self._status, _TOKEN_BYTES))
         command = [self._python, "-s", "-S", "-P", "-B", "-X", "utf8", "-c", BOOT, *numbers]
+        if "seccomp" in self._request:
+            _restrict_calls(self._request["seccomp"])
         os.execve(command[0], command, environment)  # noqa: S606 - no shell is wanted
 
     def _set_limits(self) -> None:
@@ -239,15 +251,7 @@ def _build_root(root: str, request: dict[str, Any]) -> None:
     os.umask(0o022)  # the program's user must be able to read what root creates here
     size = f"size={request['folder_bytes']},nr_inodes={_MAX_FILES},mode=755"
     _call("mount", "tmpfs", root, "tmpfs", _NO_SETUID | _NO_DEVICES, size)
-    wanted = (
-        *_SYSTEM,
-        *_SYSTEM_FILES,
-        sys.base_prefix,
-        sys.base_exec_prefix,
-        *_libraries(),
-        *request["packages"],
-    )
-    for path in sorted({os.path.realpath(path) for path in wanted if os.path.exists(path)}):
+    for path in _readable_paths(request):
         if not os.path.lexists(root + path):  # not inside a mounted folder; parents sort first
             _bind_mount(path, root + path)
     for path in filter(os.path.islink, _SYSTEM):
@@ -261,6 +265,49 @@ def _build_root(root: str, request: dict[str, Any]) -> None:
             os.symlink(_FOLDER, root + path)
     os.chroot(root)  # a chrooted program cannot create a user namespace to escape with
     os.chdir(_FOLDER)
+
+
+def _readable_paths(request: dict[str, Any]) -> list[str]:
+    """Return the real paths of the system, Python and the packages, sorted."""
+    python = (sys.base_prefix, sys.base_exec_prefix, *_libraries())
+    wanted = (*_SYSTEM, *_SYSTEM_FILES, *python, *request["packages"])
+    return sorted({os.path.realpath(path) for path in wanted if os.path.exists(path)})
+
+
+def _restrict_files(readable: list[str], rights: int, scopes: int) -> None:
+    """Leave this process and its children only ``readable`` and the working folder."""
+    # An older kernel accepts the fields that it does not know, as long as they are zero.
+    attributes = struct.pack("=QQQ", rights, 0, scopes)
+    ruleset = _call_landlock("create_ruleset", attributes, len(attributes), 0)
+    granted = dict.fromkeys(readable, _READ_FILE | _EXECUTE)
+    for path in filter(os.path.isdir, readable):
+        granted[path] |= _READ_FOLDER
+    granted |= {"/dev/null": _READ_FILE | _WRITE_FILE, ".": rights}
+    for path, access in granted.items():
+        file = os.open(path, os.O_PATH)
+        _call_landlock("add_rule", ruleset, _PATH_BENEATH, struct.pack("=Qi", access, file), 0)
+        os.close(file)
+    _call_landlock("restrict_self", ruleset, 0)
+    os.close(ruleset)
+
+
+def _call_landlock(name: str, *arguments: int | bytes) -> int:
+    plain = [ctypes.c_long(one) if isinstance(one, int) else one for one in arguments]
+    result: int = _libc.syscall(ctypes.c_long(_LANDLOCK_CALLS[name]), *plain)
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, f"landlock_{name}: {os.strerror(number)}")
+    return result
+
+
+def _restrict_calls(instructions: list[list[int | str]]) -> None:
+    """Install a seccomp filter, with this process for the operand ``pid``."""
+    packed = [
+        struct.pack("HBBI", *operation, os.getpid() if operand == "pid" else operand)
+        for *operation, operand in instructions
+    ]
+    code = ctypes.create_string_buffer(b"".join(packed))
+    _call("prctl", _SECCOMP, _FILTER_MODE, struct.pack("HP", len(packed), ctypes.addressof(code)), 0, 0)
 
 
 def _libraries() -> set[str]:

@@ -3,13 +3,14 @@
 lm-eval has no plugins, so its own command cannot find a model of another package.
 """
 
+import argparse
 import importlib
 import sys
-from typing import Any
+from typing import Any, get_args
 from unittest import mock
 
 from tokenmill.errors import TokenmillError
-from tokenmill.evaluation.grading.sandbox import SandboxConfig
+from tokenmill.evaluation.grading.sandbox import IsolationChoice, SandboxConfig
 from tokenmill.evaluation.harness.catalog import lm_eval
 from tokenmill.evaluation.harness.execution import confine, sandboxed_code_eval
 
@@ -17,8 +18,12 @@ __all__ = ["main"]
 
 
 def main() -> None:
-    """Run lm-eval's command line; ``--confirm_run_unsafe_code`` allows the sandbox."""
-    sandbox = SandboxConfig(allow="--confirm_run_unsafe_code" in sys.argv)
+    """Run lm-eval's command line; ``--confirm_run_unsafe_code`` allows the sandbox, in ``--isolation``."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--isolation", choices=get_args(IsolationChoice), default="best")
+    own, others = parser.parse_known_args()
+    sys.argv[1:] = others
+    sandbox = SandboxConfig(allow="--confirm_run_unsafe_code" in sys.argv, isolation=own.isolation)
     try:
         _run(sandbox)
     except TokenmillError as error:

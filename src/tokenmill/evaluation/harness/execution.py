@@ -18,7 +18,7 @@ import numpy as np
 
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.answers import pass_at_k
-from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
+from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig, refusal_error
 
 __all__ = ["confine", "sandboxed_code_eval"]
 
@@ -58,7 +58,7 @@ class _CodeEval:
         results = self._sandbox.run_many(programs)
         for result in results:
             if result.outcome == "refused":
-                raise ConfigError("the sandbox cannot run programs here", where="sandbox", got=result.error)
+                raise refusal_error(result)
         return [result.outcome == "passed" for result in results]
 
 

@@ -15,7 +15,7 @@ from tokenmill.evaluation import metrics, uncertainty
 from tokenmill.evaluation.analysis.history import metric_name
 from tokenmill.evaluation.grading import diagnosis
 from tokenmill.evaluation.grading.answers import pass_at_k
-from tokenmill.evaluation.grading.sandbox import SandboxConfig
+from tokenmill.evaluation.grading.sandbox import SandboxConfig, record_isolations
 from tokenmill.evaluation.harness.folder import GENERATE, LOGLIKELIHOOD, HarnessItem
 from tokenmill.evaluation.harness.stored import restore_group
 from tokenmill.evaluation.harness.verdicts import Verdicts, score_answers
@@ -67,16 +67,17 @@ def grade(
 ) -> GradedTask:
     """Score the answers to the items of a stored task, which are in the same order."""
     num_samples = max(one.get("options", {}).get("num_samples", 1) for one in items[0].requests)
-    rounds = [
-        score_answers(
-            stored,
-            rows,
-            items,
-            [_sample(*pair, number) for pair in zip(items, answers, strict=True)],
-            sandbox,
-        )
-        for number in range(num_samples)
-    ]
+    with record_isolations() as isolations:
+        rounds = [
+            score_answers(
+                stored,
+                rows,
+                items,
+                [_sample(*pair, number) for pair in zip(items, answers, strict=True)],
+                sandbox,
+            )
+            for number in range(num_samples)
+        ]
     estimates, scores = _estimates(rounds)
     is_higher = rounds[0].task.higher_is_better()
     lower = [key for key in estimates if is_higher.get(key.partition(",")[0]) is False]
@@ -88,6 +89,7 @@ def grade(
     records = [
         _detail(item, answer, rounds, number, primary)
         | {"scores": {metric_name(key): values[number] for key, values in scores.items()}}
+        | ({"isolation": sorted(isolations)} if isolations else {})
         for number, (item, answer) in enumerate(zip(items, answers, strict=True))
     ]
     return GradedTask(

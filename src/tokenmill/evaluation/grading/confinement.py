@@ -1,0 +1,135 @@
+"""Landlock rights and the seccomp filter that confine a program without namespaces.
+
+Landlock (landlock(7)) judges paths. The filter (seccomp(2)) stops what Landlock does not: sockets, IPC,
+keyrings, changes to the attributes of files, and what an older version of Landlock lacks. A call that
+``system_calls.txt`` does not list fails with ENOSYS, on which libc uses an older one, so a new kernel opens
+nothing. Both are plain values here, which ``sandbox_supervisor`` applies.
+"""
+
+import ctypes
+import errno
+import functools
+import os
+import sys
+from pathlib import Path
+
+__all__: list[str] = []
+
+Instruction = tuple[int, int, int, int | str]
+"""Classic BPF: operation, instructions to skip if true and if false, and operand."""
+OWN_PID = "pid"
+"""The operand that the supervisor replaces by the program's PID."""
+ARCHITECTURES = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
+"""AUDIT_ARCH_* of linux/audit.h, in the order of the columns of ``system_calls.txt``."""
+
+_CREATE_RULESET = 444
+_ASK_VERSION = 1
+_NUM_RIGHTS = {1: 13, 2: 14, 3: 15, 5: 16}
+"""Rights on files by the ABI that brought the last one: 2 REFER, 3 TRUNCATE, 5 IOCTL_DEV."""
+_TRUNCATE_ABI = 3
+_SCOPES_ABI = 6
+_SCOPES = 0b11  # abstract Unix sockets and signals
+
+# linux/bpf_common.h and linux/seccomp.h
+_LOAD, _AND, _IF_EQUAL, _RETURN = 0x20, 0x54, 0x15, 0x06
+_KILL, _ERRNO, _ALLOW = 0x80000000, 0x50000, 0x7FFF0000
+_NUMBER_OFFSET, _ARCHITECTURE_OFFSET, _ARGUMENTS_OFFSET = 0, 4, 16
+_DENY = _ERRNO | errno.EPERM
+
+# These are equal on both architectures.
+_NEW_NAMESPACES = 0x7E020000  # all CLONE_NEW* that clone takes
+_SOCKET_TYPE, _STREAM = 0xF, 1
+_SET_OWNER = (8, 15)  # F_SETOWN and F_SETOWN_EX, which direct SIGIO at any process
+_IOCTLS = (0x541B, 0x5421, 0x5450, 0x5451)  # FIONREAD, FIONBIO, FIONCLEX, FIOCLEX
+_ACCESS_MODE, _TRUNCATE = 0o3, 0o1000
+
+_WITHOUT_EFFECT = (
+    *("chmod", "fchmod", "fchmodat", "utime", "utimes", "futimesat", "utimensat"),
+    *("listxattr", "llistxattr", "flistxattr"),
+)
+"""A filter cannot read paths. These calls return 0 without running, so that ``shutil.copy2`` works."""
+
+
+def find_landlock_abi() -> int:
+    """Return the kernel's version of Landlock; 0 if it has none, or has it switched off."""
+    arguments = map(ctypes.c_long, (_CREATE_RULESET, 0, 0, _ASK_VERSION))
+    return max(0, int(ctypes.CDLL(None).syscall(*arguments)))
+
+
+def find_machine() -> str:
+    """Return the architecture whose system calls this interpreter makes."""
+    machine = os.uname().machine
+    return machine if sys.maxsize > 2**32 else f"{machine} with 32 bits"
+
+
+def build_ruleset(abi: int) -> dict[str, int]:
+    """Return the rights on files and the scopes that a version of Landlock can restrict."""
+    num_rights = max(count for first, count in _NUM_RIGHTS.items() if first <= abi)
+    return {"rights": (1 << num_rights) - 1, "scopes": _SCOPES if abi >= _SCOPES_ABI else 0}
+
+
+def read_numbers(machine: str) -> dict[str, int]:
+    """Return the number of each listed system call that an architecture has."""
+    column = 1 + list(ARCHITECTURES).index(machine)
+    lines = Path(__file__).with_name("system_calls.txt").read_text().splitlines()
+    rows = [line.split() for line in lines if line and not line.startswith("#")]
+    return {row[0]: int(row[column]) for row in rows if row[column] != "-"}
+
+
+@functools.cache
+def build_filter(machine: str, abi: int) -> tuple[Instruction, ...]:
+    """Return the seccomp filter that completes a version of Landlock; ``abi`` is 0 without Landlock."""
+    rules = _build_rules(abi)
+    program: list[Instruction] = [
+        (_LOAD, 0, 0, _ARCHITECTURE_OFFSET),
+        (_IF_EQUAL, 1, 0, ARCHITECTURES[machine]),
+        *_always(_KILL),  # the calls of 32-bit programs have other numbers
+        (_LOAD, 0, 0, _NUMBER_OFFSET),
+    ]
+    for name, number in read_numbers(machine).items():
+        rule = rules.get(name, _always(_ALLOW))
+        program += [(_IF_EQUAL, 0, len(rule), number), *rule]
+    return (*program, *_always(_ERRNO | errno.ENOSYS))
+
+
+def _build_rules(abi: int) -> dict[str, list[Instruction]]:
+    """Return the instructions of each call that is not simply allowed."""
+    only_itself = _by_argument(0, (0, OWN_PID), _ALLOW, _DENY)
+    rules = {
+        "socket": _always(_DENY),
+        # One of a pair of datagram sockets could send to any named socket.
+        "socketpair": _by_argument(1, (_STREAM,), _ALLOW, _DENY, mask=_SOCKET_TYPE),
+        "clone": _by_argument(0, (0,), _ALLOW, _DENY, mask=_NEW_NAMESPACES),
+        "fcntl": _by_argument(1, _SET_OWNER, _DENY, _ALLOW),
+        "ioctl": _by_argument(1, _IOCTLS, _ALLOW, _ERRNO | errno.ENOTTY),
+        "prlimit64": only_itself,
+        "sched_setaffinity": only_itself,
+    }
+    if abi < _SCOPES_ABI:
+        rules |= {"kill": only_itself, "tgkill": only_itself}
+    if abi:
+        rules |= dict.fromkeys(_WITHOUT_EFFECT, _always(_ERRNO))
+    if 0 < abi < _TRUNCATE_ABI:
+        # Linux also truncates a file that is not opened for writing, which these versions let pass.
+        unwritten = (_TRUNCATE, _TRUNCATE | _ACCESS_MODE)
+        for name, index in (("open", 1), ("openat", 2)):
+            rules[name] = _by_argument(index, unwritten, _DENY, _ALLOW, mask=_TRUNCATE | _ACCESS_MODE)
+        rules["truncate"] = _always(_DENY)
+    return rules
+
+
+def _always(action: int) -> list[Instruction]:
+    return [(_RETURN, 0, 0, action)]
+
+
+def _by_argument(
+    index: int, values: tuple[int | str, ...], action: int, otherwise: int, *, mask: int = 0xFFFFFFFF
+) -> list[Instruction]:
+    """Take ``action`` if an argument is among the values; the kernel uses only its lower 32 bits too."""
+    return [
+        (_LOAD, 0, 0, _ARGUMENTS_OFFSET + 8 * index),
+        (_AND, 0, 0, mask),
+        *((_IF_EQUAL, len(values) - position, 0, value) for position, value in enumerate(values)),
+        *_always(otherwise),
+        *_always(action),
+    ]

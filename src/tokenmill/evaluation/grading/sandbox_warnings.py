@@ -1,0 +1,48 @@
+"""Warnings of the sandbox in plans and reports."""
+
+import contextlib
+import dataclasses
+from collections.abc import Iterator, Mapping
+
+from tokenmill.errors import ConfigError
+from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig, describe_gaps, record_isolations
+from tokenmill.executors.job import Task
+
+__all__: list[str] = []
+
+
+def check_sandboxes(config: object, key: str) -> Iterator[str]:
+    """Try each allowed sandbox within a job's config on this machine, and yield the warnings.
+
+    Nothing is refused, since the job may run on other nodes. ``key`` is the config's path in the recipe.
+    """
+    if isinstance(config, SandboxConfig):
+        if config.allow:
+            for text in _try_sandbox(config, key):
+                yield f"on this machine, {text}. tokenmill doctor tries the nodes of a cluster"
+    elif dataclasses.is_dataclass(config):
+        for field in dataclasses.fields(config):
+            yield from check_sandboxes(getattr(config, field.name, None), f"{key}.{field.name}")
+    elif isinstance(config, Mapping | tuple | list):
+        items = config.items() if isinstance(config, Mapping) else enumerate(config)
+        for name, value in items:
+            yield from check_sandboxes(value, f"{key}.{name}")
+
+
+def _try_sandbox(config: SandboxConfig, key: str) -> list[str]:
+    try:
+        isolation = Sandbox(config).find_isolation()
+    except ConfigError as error:
+        return [f"{error.what} ({error.got})"]
+    return describe_gaps([isolation], option=f"--set {key}.isolation=confined")
+
+
+@contextlib.contextmanager
+def report_isolations(task: Task) -> Iterator[None]:
+    """Report the isolation of all programs that run within the block, those of tools and rewards included."""
+    with record_isolations() as used:
+        yield
+    for isolation, count in sorted(used.items()):
+        task.counters.add(f"sandbox/{isolation}", count)
+    if warnings := describe_gaps(used):
+        task.report.note(f"Warnings of the sandbox of {task.job.name}", *warnings, kind="warning")

@@ -1,0 +1,121 @@
+"""The choice of an isolation on mocked nodes, and the warnings of its callers."""
+
+import errno
+import os
+import sys
+
+import pytest
+
+import tokenmill
+from tokenmill.doctor.evidence import Evidence
+from tokenmill.doctor.findings import find
+from tokenmill.doctor.journal import RankRecord
+from tokenmill.doctor.node_checks import try_sandbox
+from tokenmill.errors import ConfigError
+from tokenmill.evaluation.analysis.scorecard import warnings_of
+from tokenmill.evaluation.evaluate_config import GenerativeConfig
+from tokenmill.evaluation.generation import score_problems
+from tokenmill.evaluation.grading import confinement, sandbox
+from tokenmill.evaluation.grading.replies import ModelResponse
+from tokenmill.evaluation.grading.sandbox import ProgramResult, Sandbox, SandboxConfig
+from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
+from tokenmill.evaluation.results import summarise
+from tokenmill.evaluation.tasks.items import Problem
+from tokenmill.executors.job import Task
+
+pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="programs run on Linux only")
+ALLOWED = SandboxConfig(allow=True)
+
+
+@pytest.fixture
+def errors(monkeypatch):
+    """The errors of the next tries to start a program with namespaces, on a kernel without Landlock."""
+    pending = []
+
+    def run_in(self, isolation, program, rules):
+        if isolation == "namespaces" and pending:
+            number = pending.pop()
+            error = str(OSError(number, os.strerror(number)))
+            return ProgramResult(outcome="refused", error=error, isolation=isolation)
+        return ProgramResult(outcome="passed", isolation=isolation)
+
+    monkeypatch.setattr(Sandbox, "_run_in", run_in)
+    monkeypatch.setattr(sandbox, "_chosen", {})
+    monkeypatch.setattr(sandbox, "_PAUSES_SECONDS", (0, 0, 0))
+    monkeypatch.setattr(confinement, "find_landlock_abi", lambda: 0)
+    monkeypatch.setattr(confinement, "find_machine", lambda: "x86_64")
+    sandbox._warn_once.cache_clear()
+    return pending
+
+
+@pytest.fixture
+def weak_node(errors):
+    errors += [errno.ENOSPC] * 100
+
+
+@pytest.mark.parametrize(
+    ("machine", "abi", "expected"),
+    [
+        ("aarch64", 1, "landlock"),
+        ("ppc64le", 1, "landlock-only"),
+        ("x86_64", 0, "seccomp"),
+        ("ppc64le", 0, "limits"),
+    ],
+)
+def test_the_strongest_isolation_is_taken(weak_node, monkeypatch, caplog, machine, abi, expected):
+    monkeypatch.setattr(confinement, "find_landlock_abi", lambda: abi)
+    monkeypatch.setattr(confinement, "find_machine", lambda: machine)
+    assert [Sandbox(ALLOWED).run("").isolation for _ in range(2)] == [expected] * 2
+    assert caplog.text.count("not confined") == (expected != "landlock")
+    strict = Sandbox(SandboxConfig(allow=True, isolation="confined"))
+    assert strict.run("").outcome == ("passed" if expected == "landlock" else "refused")
+
+
+@pytest.mark.parametrize("number", [errno.EAGAIN, errno.ENOSPC, errno.EPERM])
+def test_a_failure_lowers_nothing(errors, number):
+    for count, outcome in ((1, "passed"), (3, "refused"), (0, "passed")):
+        errors += [number] * count
+        result = Sandbox(ALLOWED).run("")
+        assert (result.outcome, result.isolation) == (outcome, "namespaces")
+
+
+def test_a_busy_node_is_not_taken_for_one_without_namespaces(errors):
+    errors += [errno.EAGAIN] * 3
+    with pytest.raises(ConfigError, match="temporarily unavailable"):
+        Sandbox(ALLOWED).find_isolation()
+    assert Sandbox(ALLOWED).find_isolation() == "namespaces"
+
+
+def test_results_have_the_isolation_and_its_warning(weak_node):
+    problem = Problem(id="1", task="code", prompt_version="", query="", answers=("pass",), judge="python")
+    response = ModelResponse(texts=("pass",), num_tokens=1)
+    records = score_problems([problem], lambda _: iter([(0, response)]), GenerativeConfig(sandbox=ALLOWED))
+    header = {key: {} for key in ("code_version", "config", "model", "tokenizer")}
+    results = summarise(header, list(records))
+    assert results["tasks"]["code"]["isolation"] == ["seccomp"]
+    (warning,) = warnings_of({"model": results}, "command")
+    assert warning.endswith("delete the files of your account. Refuse that with --isolation confined")
+
+
+def run_program(config: GenerativeConfig, task: Task) -> None:
+    with report_isolations(task):
+        Sandbox(config.sandbox).run("")
+
+
+def test_plan_run_and_report_warn(weak_node, tmp_path, capsys):
+    job = f"entry: {__name__}.run_program, config: {{sandbox: {{allow: true}}}}, sharding: {{mode: whole}}"
+    recipe = tmp_path / "recipe.yaml"
+    recipe.write_text(f"name: a\njobs: {{tools: {{{job}}}}}")
+    tokenmill.run(recipe, tmp_path / "run", executor="local")
+    assert "--set jobs.tools.config.sandbox.isolation=confined" in capsys.readouterr().err
+    assert "programs are not confined" in (tmp_path / "run/report.html").read_text()
+
+
+def test_the_doctor_names_the_node(weak_node):
+    records = [
+        RankRecord(rank=rank, node=f"node{rank}", checks={"node/sandbox": result})
+        for rank, result in enumerate([{"isolation": "landlock"}, try_sandbox()])
+    ]
+    (finding,) = find(Evidence(world_size=2, records=records))
+    assert finding.kind == "warning"
+    assert finding.text.startswith("rank 1 on node1: generated programs are not confined")
