@@ -119,6 +119,8 @@ class Cluster:
     """Seconds for which the NFS of a separate host remembers that a name is missing."""
     shared: tuple[str, ...] = ()
     """Folders of this machine that separate hosts see read-only, also below /home, /root or /tmp."""
+    binds_own_name: bool = False
+    """The machine's name resolves to 127.0.0.1, so SLURM's own options keep it on loopback."""
 
     @property
     def rules(self) -> Profile:
@@ -199,6 +201,11 @@ def _identity(cluster: Cluster) -> dict[str, object]:
         "PlugStackConfig": at / "etc/plugstack.conf",
         "MailProg": "/bin/true",
     }
+
+
+def _binding(cluster: Cluster) -> dict[str, object]:
+    """Without these options SLURM listens on every interface, whatever NodeAddr is."""
+    return {"CommunicationParameters": "NoCtldInAddrAny,NoInAddrAny"} if cluster.binds_own_name else {}
 
 
 def _behaviour(cluster: Cluster) -> dict[str, object]:
@@ -289,6 +296,7 @@ def _partitions(cluster: Cluster) -> str:
 def slurm_conf(cluster: Cluster) -> str:
     """Text of slurm.conf; sources: slurm.conf(5) of Slurm 22.05."""
     settings = {**_identity(cluster), **_behaviour(cluster), **_accounting(cluster), **cluster.rules.settings}
+    settings |= _binding(cluster)
     settings |= {"Prolog": cluster.mounted / "etc/prolog.sh"} if cluster.rules.has_prolog else {}
     return _lines(settings) + _nodes(cluster) + _partitions(cluster)
 
@@ -311,6 +319,7 @@ def slurmdbd_conf(cluster: Cluster) -> str:
             "StorageUser": "slurm",
             "StoragePass": "slurm",
             "StorageLoc": "slurm_acct",
+            **_binding(cluster),
         }
     )
 

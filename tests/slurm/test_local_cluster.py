@@ -2,7 +2,9 @@
 
 import importlib.util
 import json
+import os
 import runpy
+import shutil
 import socket
 import subprocess
 import sys
@@ -10,6 +12,7 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
+from lib.listeners import list_listeners
 
 HOME = Path(__file__).parents[2] / "slurm/local_cluster"
 
@@ -213,3 +216,33 @@ def test_a_cluster_of_another_owner_is_left_alone(tmp_path: Path, monkeypatch: p
         daemons.check_owner(tmp_path, root_may=True)
     monkeypatch.setattr(daemons.os, "geteuid", lambda: tmp_path.stat().st_uid)
     daemons.check_owner(tmp_path, root_may=False)
+
+
+@pytest.mark.slurm
+@pytest.mark.usefixtures("real_slurm")
+def test_the_daemons_listen_on_loopback():
+    folder = Path(os.environ.get("SLURM_CONF", "/etc/slurm/slurm.conf")).parents[1]
+    if not (folder / "cluster.json").exists() or folder.stat().st_uid != os.geteuid():
+        pytest.skip("the cluster is not a local one of this user")
+    if "NoInAddrAny" not in (folder / "etc/slurm.conf").read_text() and not shutil.which("cc"):
+        pytest.skip("start has warned that it needs a compiler on this machine")
+    pids = [daemons.pid_of(path, folder) for path in (folder / "run").glob("slurm*.pid")]
+    assert {ip for pid in pids if pid for ip, _ in list_listeners(pid)} == {"127.0.0.1"}
+
+
+def test_loopback_where_the_name_has_another_address(tmp_path, monkeypatch, capsys):
+    monkeypatch.syspath_prepend(str(HOME))
+    start = runpy.run_path(str(HOME / "start"))
+    monkeypatch.setattr(socket, "gethostbyname_ex", lambda name: (name, [], ["127.0.1.1"]))
+    assert not start["name_is_loopback"]()
+    with monkeypatch.context() as patch:
+        patch.setenv("PATH", str(tmp_path))
+        assert start["preload_loopback"](cluster(folder=tmp_path), {}) == {}
+    assert "listen on every interface" in capsys.readouterr().err
+    if not (shutil.which("cc") and Path("/usr/include/stdio.h").exists()):
+        pytest.skip("no C compiler")
+    variables = start["preload_loopback"](cluster(folder=tmp_path), dict(os.environ))
+    program = "import socket; own = socket.socket(); own.bind(('', 0)); print(own.getsockname()[0])"
+    assert (
+        subprocess.check_output([sys.executable, "-c", program], env=os.environ | variables) == b"127.0.0.1\n"
+    )
