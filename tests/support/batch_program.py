@@ -4,10 +4,25 @@ import json
 import os
 import sys
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 
 class Handler(BaseHTTPRequestHandler):
     num_answers = 0
+
+    def parse_request(self) -> bool:
+        """In the mode ``keyed FILE``, demand the key, which is in that private file and in a variable."""
+        is_valid = super().parse_request()
+        if sys.argv[2:3] != ["keyed"]:
+            return is_valid
+        key = os.environ["VLLM_API_KEY"]
+        assert Path(sys.argv[3]).read_text() == key
+        assert Path(sys.argv[3]).stat().st_mode & 0o777 == 0o600
+        assert key not in Path(f"/proc/{os.getppid()}/cmdline").read_text()
+        if self.headers["Authorization"] != f"Bearer {key}":
+            self.send_error(401)
+            return False
+        return is_valid
 
     def do_GET(self) -> None:
         self.reply({"data": []})
@@ -35,5 +50,5 @@ class Handler(BaseHTTPRequestHandler):
 
 if __name__ == "__main__":
     if sys.argv[2:] == ["fails"]:
-        sys.exit("no GPU here")
+        sys.exit(f"no GPU here, key {os.environ['VLLM_API_KEY']}")
     ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()

@@ -147,6 +147,8 @@ class GeneratedText:
 class Endpoint:
     """A served model; to be closed after use, by ``close`` or ``with``.
 
+    It sends ``key`` as the API key unless the config has a ``key_variable``.
+
     Attributes:
         counters: under ``endpoint/``: ``requests`` sent, ``retries`` among them, ``waited_seconds`` before
             those, ``prompt_tokens`` and ``completion_tokens`` as billed, ``straddling`` continuations.
@@ -155,14 +157,14 @@ class Endpoint:
         ConfigError: a value of the config is invalid, or there is no key.
     """
 
-    def __init__(self, config: EndpointConfig, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(self, config: EndpointConfig, clock: Clock = SYSTEM_CLOCK, *, key: str = "") -> None:
         _check(config)
         self.config = config
         self.counters = Counters()
-        key = _key(config.key_variable)
+        self._key = _key(config.key_variable) or key
         self._url = config.base_url.rstrip("/") + _PATHS[config.api]
-        self._connections = ConnectionPool(self._url, key, config.timeout_seconds)
-        self._redactor = Redactor([key, *self._connections.secrets])
+        self._connections = ConnectionPool(self._url, self._key, config.timeout_seconds)
+        self._redactor = Redactor([self._key, *self._connections.secrets])
         self._clock = clock
         self._lock = threading.Lock()
         self._is_cancelled = False
@@ -295,7 +297,7 @@ class Endpoint:
         answer, the result is empty; the requests for texts then report what is wrong.
         """
         url = f"{self.config.base_url.rstrip('/')}/models"
-        connections = ConnectionPool(url, _key(self.config.key_variable), _MODELS_TIMEOUT_SECONDS)
+        connections = ConnectionPool(url, self._key, _MODELS_TIMEOUT_SECONDS)
         try:
             [card] = json.loads(connections.get()[2])["data"]
             defaults = dict(card["sampling_defaults"])

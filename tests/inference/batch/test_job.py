@@ -200,11 +200,28 @@ def test_a_job_starts_its_server(task_of: MakeTask) -> None:
     task = task_of(ROWS, own=False)
     batch.run(config(""), task)
     assert written(task)["r3"].metadata["answer"] == "to the cat 3 and the dog"
-    with pytest.raises(EndpointError, match=r"ended before it answered(?s:.*)no GPU here"):
+    with pytest.raises(
+        EndpointError, match=r"ended before it answered(?s:.*)no GPU here, key (?![0-9a-f]{64})"
+    ):
         batch.run(config("fails"), task_of(ROWS, own=False, attempt="a1", name="other"))
     with pytest.raises(EndpointError, match=r"does not answer|has ended while it was needed"):
         batch.run(config("dies"), task_of(ROWS, own=False, attempt="a2", name="other"))
     assert list(Path(task.job_url).parent.glob("other/progress/written/00000/a2-*"))
+
+
+@pytest.mark.parametrize(("mode", "name"), [("keyed {key_file}", ""), ("keyed {key_file}", "OWN"), ("", "")])
+def test_a_started_server_gets_a_key(task_of, tmp_path, monkeypatch, caplog, mode, name):
+    monkeypatch.setenv("OWN", "the-users-key")
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    endpoint = EndpointConfig(
+        base_url="http://127.0.0.1:{port}/v1", model="m", api="chat", num_connections=2, key_variable=name
+    )
+    server = ServerConfig(command=f"'{sys.executable}' '{PROGRAM}' {{port}} {mode}", start_seconds=30)
+    task = task_of(ROWS, own=False)
+    batch.run(config_of(endpoint=endpoint, server=server), task)
+    assert written(task)["r3"].metadata["answer"] == "to the cat 3 and the dog"
+    assert ("without a key" in caplog.text) == (not mode)
+    assert not list(tmp_path.glob("tokenmill-key-*"))
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ Both pull requests as capacity frees up and yield answers in completion order, s
 import atexit
 import contextlib
 import functools
+import secrets
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
@@ -13,6 +14,7 @@ from itertools import islice
 from typing import Any, Protocol
 
 from tokenmill.checkpoint import open_pieces
+from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
 from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.inference.api.completions import Completions
@@ -21,7 +23,7 @@ from tokenmill.inference.api.scores import check_scores, score_between_steps
 from tokenmill.inference.batch.body import completions_of, finished_choice
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.batch.rows import Answer, BatchRequest, failure
-from tokenmill.inference.batch.server import Server, serving
+from tokenmill.inference.batch.server import Server, is_open, serving
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.endpoint import Endpoint
 from tokenmill.inference.engine import Engine, task_engine, threads
@@ -68,10 +70,19 @@ def open_backend(config: BatchConfig, task: Task) -> Iterator[BatchBackend]:
             check = functools.partial(_check_running, task)
             yield EngineBackend(ranks.model.engine, ranks.model.tokenizer, config, check, batcher)
         return
-    with serving(config.server, config.endpoint.base_url) as (url, server):
-        served = EndpointBackend(
-            replace(config.endpoint, base_url=url), functools.partial(_check_running, task, server)
-        )
+    # Every user of the node reaches the port of a server that this task starts, so it always gets a key.
+    key = ""
+    if config.server:
+        key = variable(config.endpoint.key_variable).strip() or secrets.token_hex(32)
+    with serving(config.server, config.endpoint.base_url, key=key) as (url, server):
+        if server and is_open(url):
+            task.log.warning(
+                "the server at %s lists its models without a key, so other users of this node may reach it; "
+                "give it {key_file} in server.command, as in --api-key-file {key_file}",
+                url,
+            )
+        check = functools.partial(_check_running, task, server)
+        served = EndpointBackend(replace(config.endpoint, base_url=url), check, key=key)
         with contextlib.closing(served):
             yield served
         task.counters.merge(served.counters)
@@ -234,8 +245,10 @@ class EngineBackend:
 class EndpointBackend:
     """Model behind an OpenAI-compatible API, with concurrent requests; ``check`` as in ``EngineBackend``."""
 
-    def __init__(self, config: EndpointConfig, check: Callable[[], None]) -> None:
-        self._endpoints = {api: Endpoint(replace(config, api=api)) for api in ("completions", "chat")}
+    def __init__(self, config: EndpointConfig, check: Callable[[], None], *, key: str = "") -> None:
+        self._endpoints = {
+            api: Endpoint(replace(config, api=api), key=key) for api in ("completions", "chat")
+        }
         self._pool, self._check = ThreadPoolExecutor(config.num_connections), check
         self._num_connections = config.num_connections
 

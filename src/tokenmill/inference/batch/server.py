@@ -16,15 +16,18 @@ from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
 
 from tokenmill.errors import EndpointError
+from tokenmill.executors.secrets import Redactor
 
 __all__ = ["ServerConfig"]
 
 _GUARD = """
+key_file=$1; shift
+if [ -s "$key_file" ]; then export VLLM_API_KEY="$(cat "$key_file")"; fi
 exec 3<&0
 trap : TERM
 "$@" 3<&- </dev/null &
 server=$!
-(trap '' TERM; cat <&3 >/dev/null; kill -TERM 0; sleep "$GRACE"; kill -KILL 0) &
+(trap '' TERM; cat <&3 >/dev/null; rm -f "$key_file"; kill -TERM 0; sleep "$GRACE"; kill -KILL 0) &
 wait $server; code=$?
 while kill -0 $server 2>/dev/null; do wait $server; code=$?; done
 exit $code
@@ -41,20 +44,26 @@ class ServerConfig:
 
     command: str
     """Command line, split as by a shell; ``{port}`` is replaced by a free port. For example
-    ``/opt/vllm/bin/vllm serve MODEL --host 127.0.0.1 --port {port}``."""
+    ``/opt/vllm/bin/vllm serve MODEL --host 127.0.0.1 --port {port}``. The server gets an API key in the
+    variable ``VLLM_API_KEY``, and in a private file whose path replaces ``{key_file}``."""
     start_seconds: float = 1800.0
     """Timeout for the server to become ready."""
 
 
 class Server:
-    """Server process that listens on ``port``."""
+    """Server process that listens on ``port``; its ``key`` stays off the command line, which ps shows."""
 
-    def __init__(self, config: ServerConfig) -> None:
+    def __init__(self, config: ServerConfig, *, key: str = "") -> None:
         self._config, self.port = config, _free_port()
         self._log: BinaryIO = tempfile.TemporaryFile()  # noqa: SIM115 - closed with the server
         words = [word.replace("{port}", str(self.port)) for word in shlex.split(config.command)]
+        self._key = key
+        self._key_file = tempfile.NamedTemporaryFile(prefix="tokenmill-key-", buffering=0)  # noqa: SIM115
+        self._key_file.write(key.encode())
+        words = [word.replace("{key_file}", self._key_file.name) for word in words]
+        guard = _GUARD.replace("$GRACE", str(_GRACE_SECONDS))
         self._process = subprocess.Popen(
-            ["/bin/sh", "-c", _GUARD.replace("$GRACE", str(_GRACE_SECONDS)), "server", *words],
+            ["/bin/sh", "-c", guard, "server", self._key_file.name, *words],
             stdin=subprocess.PIPE,
             stdout=self._log,
             stderr=subprocess.STDOUT,
@@ -106,21 +115,27 @@ class Server:
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
         self._log.close()
+        with contextlib.suppress(FileNotFoundError):  # the wrapper removes it, for a task that is killed
+            self._key_file.close()
 
     def tail(self, num_bytes: int = _TAIL_BYTES) -> str:
         """End of the server's output."""
         size = self._log.seek(0, os.SEEK_END)
         self._log.seek(max(size - num_bytes, 0))
-        return self._log.read().decode(errors="replace").strip() or "it has printed nothing"
+        text = self._log.read().decode(errors="replace").strip()
+        return Redactor([self._key]).text(text) or "it has printed nothing"
 
 
 @contextlib.contextmanager
-def serving(config: ServerConfig | None, base_url: str) -> Iterator[tuple[str, Server | None]]:
+def serving(
+    config: ServerConfig | None, base_url: str, *, key: str = ""
+) -> Iterator[tuple[str, Server | None]]:
     """Yield a served model's URL, and the server if one is started for the ``with`` block.
 
     Args:
         config: server to start; None: it already runs.
         base_url: its URL, with ``{port}`` if it is started here.
+        key: API key of a server that is started here.
 
     Raises:
         EndpointError: the server exits or times out.
@@ -128,7 +143,7 @@ def serving(config: ServerConfig | None, base_url: str) -> Iterator[tuple[str, S
     if config is None:
         yield base_url, None
         return
-    server = Server(config)
+    server = Server(config, key=key)
     try:
         url = base_url.replace("{port}", str(server.port))
         server.wait(f"{url}/models")
@@ -143,12 +158,23 @@ def _free_port() -> int:
         return int(probe.getsockname()[1])
 
 
+def is_open(base_url: str) -> bool:
+    """Return whether a server lists its models to a client without a key."""
+    return _request_status(f"{base_url}/models") == 200
+
+
 def _is_ready(url: str) -> bool:
     """Whether a server responds, even if only to demand a key."""
+    status = _request_status(url)
+    return status is not None and status < 500
+
+
+def _request_status(url: str) -> int | None:
     try:
-        with build_opener(ProxyHandler({})).open(url, timeout=10):
-            return True
+        with build_opener(ProxyHandler({})).open(url, timeout=10) as response:
+            return int(response.status)
     except HTTPError as error:
-        return error.code < 500
+        error.close()
+        return error.code
     except (OSError, HTTPException):
-        return False
+        return None
