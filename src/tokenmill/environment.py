@@ -2,12 +2,14 @@
 
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 __all__ = ["NETWORK_INTERFACE", "set_defaults", "use_utf8", "user_variable", "variable"]
 
 NETWORK_INTERFACE = "TOKENMILL_NETWORK_INTERFACE"
 """Variable that names the interface over which the ranks of a gang connect."""
+LOOPBACK_SOCKETS = {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "=lo"}
+"""Variables that keep the ports of gloo and NCCL off the network, for ranks that share a node."""
 _defaults: dict[str, str] = {}
 """Variables that ``set_defaults`` has set; a later job of the same process may need other values."""
 
@@ -28,6 +30,14 @@ def set_defaults(values: Mapping[str, str]) -> None:
         if not user_variable(name):
             os.environ[name] = value
             _defaults[name] = value
+
+
+def unset_defaults(names: Iterable[str]) -> None:
+    """Remove those variables that the user has not set."""
+    for name in names:
+        if not user_variable(name):
+            os.environ.pop(name, None)
+            _defaults.pop(name, None)
 
 
 def use_utf8() -> None:

@@ -42,7 +42,7 @@ def test_rank_1_never_comes(tmp_path: Path, inputs: Inputs) -> None:
 
 
 def test_two_gangs_beside_each_other_do_not_meet(tmp_path: Path) -> None:
-    """Rank 0 of two attempts listen at once; each publishes its own port."""
+    """Rank 0 of two attempts wait at once; each publishes its own file."""
     tasks = [task_for(str(tmp_path), {}, world_size=2, attempt=name) for name in ("a0", "a1")]
 
     def wait(task: Any) -> None:
@@ -57,7 +57,7 @@ def test_two_gangs_beside_each_other_do_not_meet(tmp_path: Path) -> None:
     addresses = [task.published("rendezvous") for task in tasks]
     assert addresses[0] is not None
     assert addresses[1] is not None
-    assert addresses[0]["port"] != addresses[1]["port"]
+    assert addresses[0]["path"] != addresses[1]["path"]
 
 
 def test_devices() -> None:

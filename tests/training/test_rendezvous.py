@@ -1,5 +1,6 @@
 """The choice of a network, on nodes that are threads; their addresses are all of this machine's loopback."""
 
+import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -7,12 +8,13 @@ from typing import Any
 
 import pytest
 import torch
+from lib.listeners import list_listeners
 from training_programs import task_for
 
-from tokenmill.environment import NETWORK_INTERFACE
+from tokenmill.environment import LOOPBACK_SOCKETS, NETWORK_INTERFACE
 from tokenmill.errors import GangError, NodeError
 from tokenmill.parallel.addresses import Address, Route
-from tokenmill.parallel.collectives import PendingCollective
+from tokenmill.parallel.collectives import FileStore, PendingCollective, store_file
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training import gang
 
@@ -43,6 +45,77 @@ def meet(folder: Path, nodes: list[list[Address]], seconds: float = 30.0) -> lis
 
     with ThreadPoolExecutor(len(nodes)) as pool:
         return list(pool.map(one, range(len(nodes))))
+
+
+def call_roll(folder: Path, *hosts: str) -> None:
+    ranks = {str(rank): {"host": host} for rank, host in enumerate(hosts)}
+    task_for(str(folder), {}).publish("roster", {"ranks": ranks})
+
+
+def listening_after(folder: Path, nodes: list[list[Address]]) -> list[str]:
+    """The addresses that stay open once the ranks have met, in a store that all of them share."""
+    before = list_listeners(os.getpid())
+    tasks = [task_for(str(folder), {}, rank=rank, world_size=len(nodes)) for rank in range(len(nodes))]
+    with ThreadPoolExecutor(len(nodes)) as pool:
+        stores = list(pool.map(lambda task, own: gang._meet(task, own, 30.0)[0], tasks, nodes))
+    assert [store.count("shared", 1) for store in stores] == list(range(1, len(nodes) + 1))
+    return [ip for ip, _ in list_listeners(os.getpid()) - before]
+
+
+def test_one_node_opens_no_port_and_leaves_no_file(tmp_path):
+    call_roll(tmp_path, "a", "a", "a")
+    assert listening_after(tmp_path, [node(eth0=10)] * 3) == []
+    assert not Path(task_for(str(tmp_path), {}).published(gang.RENDEZVOUS)["path"]).exists()
+
+
+def test_the_file_is_private_and_a_foreign_one_is_refused(monkeypatch):
+    with store_file() as path:
+        assert os.stat(path).st_mode & 0o777 == 0o600
+        monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+        with pytest.raises(PermissionError):
+            FileStore(path, timeout_seconds=1)
+
+
+def test_ranks_in_containers_of_their_own_meet_on_loopback(tmp_path, monkeypatch):
+    suffixes = iter(["", "", "-unseen"])
+    monkeypatch.setattr(
+        gang, "FileStore", lambda path, **options: FileStore(path + next(suffixes), **options)
+    )
+    assert listening_after(tmp_path, [node(eth0=10)] * 3) == ["127.0.0.1"]
+
+
+def test_across_nodes_only_the_chosen_address_stays_open(tmp_path, monkeypatch):
+    """At first one of three nodes gets an answer only from the other address."""
+    answers = iter(["127.0.0.10"])
+    find_routes = gang.find_routes
+    monkeypatch.setattr(gang, "find_routes", lambda _, port: find_routes([next(answers, "127.0.0.20")], port))
+    call_roll(tmp_path, *"aabcd")
+    first = node(eth0=10, ib0=20)
+    others = [node(eth0=10 + number, ib0=20 + number) for number in (1, 2, 3)]
+    assert listening_after(tmp_path, [first, first, *others]) == ["127.0.0.20"]
+    assert "path" not in task_for(str(tmp_path), {}).published(gang.RENDEZVOUS)
+
+
+def test_rank_0_names_a_missing_rank_of_another_node(tmp_path):
+    call_roll(tmp_path, "a", "b")
+    with pytest.raises(GangError, match="missing: rank 1"):
+        gang._meet(task_for(str(tmp_path), {}, world_size=2), node(eth0=10), 0.3)
+
+
+def test_collectives_listen_on_loopback_unless_the_gang_spans_nodes(monkeypatch):
+    def bound(address):
+        gang._bind_collectives(address)
+        return [os.environ.get(name) for name in LOOPBACK_SOCKETS]
+
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr("tokenmill.environment._defaults", {})
+    loopback, external = node(eth0=10)
+    assert bound(loopback) == ["lo", "=lo"]
+    assert bound(external) == ["eth0", None]
+    os.environ[NETWORK_INTERFACE] = "ib0"
+    assert bound(external) == ["ib0", "=ib0"]
+    os.environ["NCCL_SOCKET_IFNAME"] = "own"
+    assert bound(loopback) == ["lo", "own"]
 
 
 def test_one_node_needs_no_network(tmp_path: Path) -> None:
@@ -87,6 +160,7 @@ def test_rank_0_without_an_address_blames_itself_and_its_peers_do_not(tmp_path: 
     peer = task_for(str(tmp_path), {}, rank=1, world_size=2)
     with pytest.raises(GangError, match="it has no address"):
         gang._reach(peer, node(eth0=11), {"host": "a", "addresses": [], "port": 1}, 0.0)
+    call_roll(tmp_path, "a", "b")
     with pytest.raises(NodeError, match="no address that other nodes could reach"):
         gang._meet(task_for(str(tmp_path), {}, world_size=2), node(), 30.0)
 

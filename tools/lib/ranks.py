@@ -54,7 +54,12 @@ class Ranks:
         mesh = mesh or Mesh(dp=len(self._pipes))
         seconds = seconds or SECONDS
         store = Store(
-            host="127.0.0.1", port=0, world_size=mesh.world_size, is_server=True, timeout_seconds=seconds
+            host="127.0.0.1",
+            port=0,
+            world_size=mesh.world_size,
+            is_server=True,
+            is_private=True,
+            timeout_seconds=seconds,
         )
         return self.each(_connected, program, mesh, store.port, seconds, *arguments, seconds=seconds)
 

@@ -255,8 +255,6 @@ def install() -> None:
     _interpret_triton()
     _record_graphs()
     distributed.init_process_group = _gloo_for_nccl  # type: ignore[assignment]
-    c10d: Any = distributed.distributed_c10d
-    c10d._get_object_coll_device = lambda group=None: "cuda" if _gloo_for_nccl.is_used else "cpu"
     _Compute().__enter__()  # type: ignore[no-untyped-call]
     thread: Any = threading.Thread
     bootstrap = thread._bootstrap_inner

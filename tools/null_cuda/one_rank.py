@@ -4,7 +4,6 @@ import collections
 import ctypes
 import functools
 import os
-import pickle
 import time
 import types
 from collections.abc import Sequence
@@ -18,7 +17,7 @@ from torch import distributed
 
 from tokenmill.checkpoint import State
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.parallel import expert_parallel
+from tokenmill.parallel import collectives, expert_parallel
 from tokenmill.parallel.collectives import Group, World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.loader import Batch
@@ -57,7 +56,7 @@ class _AnyStore(distributed.Store):  # type: ignore[name-defined, misc]
 
 def world_of(rank: int, mesh: Mesh) -> World:
     """A rank's world. Collectives move nothing; of gathered objects it gets its own from every rank."""
-    distributed.all_gather_object = _gather_objects  # type: ignore[assignment]
+    collectives._gather_bytes = _gather_bytes
     distributed.split_group = _split_group  # type: ignore[assignment]
     store: Any = types.SimpleNamespace(handle=_AnyStore(), meet=lambda *_, **__: None)
     _stores.append(store)
@@ -71,21 +70,20 @@ def _split_group(*, split_ranks: list[list[int]], **options: Any) -> Any:
     return _SPLIT_GROUP(split_ranks=split_ranks, **options)
 
 
-def _gather_objects(result: list[Any], value: object, group: Any) -> None:
-    """The rank's own value; in a trace, where the other ranks run too, theirs, through files."""
+def _gather_bytes(data: bytes, group: Group) -> list[bytes]:
+    """The rank's own message; in a trace, where the other ranks run too, theirs, through files."""
     if "NULL_GPU_TRACE" not in os.environ or "NULL_GPU_TIMED" in os.environ:
-        result[:] = [value] * len(result)
-        return
-    ranks = distributed.get_process_group_ranks(group)
+        return [data] * group.size
+    ranks = distributed.get_process_group_ranks(group.handle)
     _gathers[key := hash(tuple(ranks))] += 1
     folder = Path(os.environ["NULL_GPU_TRACE"]).with_name(f"gather{key}-{_gathers[key]}")
     folder.mkdir(exist_ok=True)
     own = folder / f"{distributed.get_rank()}.new"
-    own.write_bytes(pickle.dumps(value))
+    own.write_bytes(data)
     own.rename(own.with_suffix(""))
     while not all((folder / str(rank)).exists() for rank in ranks):
         time.sleep(0.02)
-    result[:] = [pickle.loads((folder / str(rank)).read_bytes()) for rank in ranks]  # noqa: S301 - our own
+    return [(folder / str(rank)).read_bytes() for rank in ranks]
 
 
 def load_experts_evenly(factor: float = 1.0) -> None:

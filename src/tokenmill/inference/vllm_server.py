@@ -28,6 +28,7 @@ import torch
 
 from tokenmill import storage
 from tokenmill.checkpoint import Checkpoint
+from tokenmill.environment import LOOPBACK_SOCKETS, user_variable
 from tokenmill.errors import EndpointError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.inference.batch.server import Server, ServerConfig
@@ -156,9 +157,10 @@ class VllmServer:
             "VLLM_USE_RUST_FRONTEND": "0",  # the routes are those of the Python frontend
             "VLLM_API_KEY": "",  # one that is meant for another server would lock this task out
             "VLLM_NO_USAGE_STATS": "1",
-            # These two keep the messages between vLLM's own processes off the network.
+            # These keep the messages between vLLM's own processes off the network.
             "VLLM_RPC_BASE_PATH": str(self._sockets),
             "VLLM_HOST_IP": "127.0.0.1",
+            **{name: user_variable(name) or value for name, value in LOOPBACK_SOCKETS.items()},
         }
         return [
             "env",

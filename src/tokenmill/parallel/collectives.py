@@ -9,8 +9,9 @@ Every collective raises GangError if a rank is lost. ``to`` and ``source`` are r
 import contextlib
 import datetime
 import functools
-import pickle
+import os
 import socket
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -21,6 +22,7 @@ from torch import Tensor, distributed
 
 from tokenmill.errors import GangError
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.parallel.messages import decode_message, encode_message
 from tokenmill.parallel.own_time import OwnTime
 
 __all__ = [
@@ -41,6 +43,7 @@ __all__ = [
     "start_send",
 ]
 
+_MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - for a private file; TMPDIR may be a file system without flock
 # Newer torch versions have renamed these, and warn about the old names.
 _ALL_GATHER: Any = getattr(distributed, "all_gather_single", None) or distributed.all_gather_into_tensor
 _REDUCE_SCATTER: Any = (
@@ -122,6 +125,7 @@ class Store:
 
     Raises:
         GangError: the server does not respond.
+        OSError: a private server cannot bind its address.
 
     Attributes:
         port: the port in use.
@@ -139,7 +143,8 @@ class Store:
     ) -> None:
         descriptor = None
         if is_server and is_private:
-            listening = socket.create_server((host, port))
+            family = socket.AF_INET6 if ":" in host else socket.AF_INET
+            listening = socket.create_server((host, port), family=family, backlog=socket.SOMAXCONN)
             port, descriptor = listening.getsockname()[1], listening.detach()
         with _as_gang_error(f"rendezvous at {host}:{port}"):
             self.handle: Any = distributed.TCPStore(  # type: ignore[attr-defined]  # torch exports it by *
@@ -152,31 +157,77 @@ class Store:
                 master_listen_fd=descriptor,
             )
         self.port = int(self.handle.port)
+        self._where = f"rendezvous on port {self.port}"
 
     def count(self, key: str, amount: int = 0) -> int:
         """Add to a counter that all ranks share, and return its value."""
-        with _as_gang_error(f"rendezvous on port {self.port}"):
+        with _as_gang_error(self._where):
             return int(self.handle.add(key, amount))
+
+    def arrive(self, rank: int) -> None:
+        """Count a rank as present, once."""
+        if self.count(f"arrived/{rank}", 1) == 1:
+            self.count("arrived", 1)
 
     def meet(
         self, rank: int, world_size: int, *, timeout_seconds: float, check: Callable[[], None] = lambda: None
     ) -> None:
         """Wait for all ranks, calling ``check`` meanwhile; a GangError names those that do not come."""
-        deadline = time.monotonic() + timeout_seconds
-        if self.count(f"arrived/{rank}", 1) == 1:
-            self.count("arrived", 1)
-        while self.count("arrived") < world_size:
-            check()
-            if time.monotonic() > deadline:
-                missing = [other for other in range(world_size) if not self.count(f"arrived/{other}")]
-                raise GangError(
-                    "ranks did not come to the rendezvous",
-                    where=f"rank {rank} of {world_size}",
-                    expected=f"all ranks within {timeout_seconds:g} s",
-                    got=f"missing: rank {', '.join(map(str, missing))}",
-                    fix="check the missing ranks' logs",
-                )
-            time.sleep(0.02)
+        self.arrive(rank)
+        wait_for_ranks(self.count, rank, world_size, timeout_seconds=timeout_seconds, check=check)
+
+
+class FileStore(Store):
+    """Store for the ranks of one node, which opens no port. The file may be unlinked once all have opened it.
+
+    Raises:
+        OSError: this process does not see the file, or it is another user's.
+    """
+
+    def __init__(self, path: str, *, timeout_seconds: float) -> None:
+        descriptor = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
+        if os.fstat(descriptor).st_uid != os.geteuid():
+            os.close(descriptor)
+            raise PermissionError(f"{path} belongs to another user")
+        self.port = 0
+        self._where = f"rendezvous in {path}"
+        # torch opens the path anew for every operation, and last in a destructor that runs at an unknown
+        # time. So the descriptor is never closed: its number could come to mean another file.
+        with _as_gang_error(self._where):
+            self.handle = distributed.FileStore(f"/proc/self/fd/{descriptor}")  # type: ignore[attr-defined]
+        self.handle.set_timeout(datetime.timedelta(seconds=timeout_seconds))
+
+
+@contextlib.contextmanager
+def store_file() -> Iterator[str]:
+    """Yield the path of a new file of mode 0600 for a ``FileStore``, and unlink it after the block."""
+    folder = _MEMORY_FOLDER if os.access(_MEMORY_FOLDER, os.W_OK) else None
+    with tempfile.NamedTemporaryFile(prefix="tokenmill-rendezvous-", dir=folder) as file:
+        yield file.name
+
+
+def wait_for_ranks(
+    count: Callable[[str], int],
+    rank: int,
+    world_size: int,
+    *,
+    timeout_seconds: float,
+    check: Callable[[], None],
+) -> None:
+    """Wait until the counters that ``count`` reads show that all ranks have called ``Store.arrive``."""
+    deadline = time.monotonic() + timeout_seconds
+    while count("arrived") < world_size:
+        check()
+        if time.monotonic() > deadline:
+            missing = [other for other in range(world_size) if not count(f"arrived/{other}")]
+            raise GangError(
+                "ranks did not come to the rendezvous",
+                where=f"rank {rank} of {world_size}",
+                expected=f"all ranks within {timeout_seconds:g} s",
+                got=f"missing: rank {', '.join(map(str, missing))}",
+                fix="check the missing ranks' logs",
+            )
+        time.sleep(0.02)
 
 
 class World:
@@ -475,15 +526,30 @@ def broadcast(tensor: Tensor, group: Group, *, source: int = 0) -> Tensor:
 
 
 def gather_objects(value: Any, group: Group) -> list[Any]:
-    """Plain values of all ranks, in rank order, on every rank."""
+    """Plain values of all ranks, in rank order, on every rank; nothing is pickled (see ``messages``)."""
     if group.size == 1:
         return [value]
-    result: list[Any] = [None] * group.size
+    own = encode_message(value)
     start = group.own_time.begin_wait()
-    with _as_gang_error(_where("gather", group)):
-        distributed.all_gather_object(result, value, group=group.handle)
+    # An aborted gather leaves bytes that are no message.
+    with _as_gang_error(_where("gather", group), ValueError):
+        result = [decode_message(message) for message in _gather_bytes(own, group)]
     group.own_time.end_wait(start)
     return result
+
+
+def _gather_bytes(data: bytes, group: Group) -> list[bytes]:
+    def gather(tensor: Tensor) -> Tensor:
+        output = torch.empty(group.size * len(tensor), dtype=tensor.dtype, device=group.device)
+        _ALL_GATHER(output, tensor.to(group.device), group=group.handle)
+        return output.cpu()
+
+    sizes = gather(torch.tensor([len(data)], device="cpu")).tolist()
+    if sizes[group.rank] != len(data):
+        raise ValueError("the gather was aborted")
+    padded = torch.frombuffer(bytearray(data.ljust(max(sizes))), dtype=torch.uint8)
+    rows = gather(padded).view(group.size, -1).numpy()
+    return [row[:size].tobytes() for row, size in zip(rows, sizes, strict=True)]
 
 
 def barrier(group: Group) -> None:
@@ -524,11 +590,11 @@ def _broadcast_async(tensor: Tensor, group: Group, source: int) -> Any:
 
 
 @contextlib.contextmanager
-def _as_gang_error(where: str) -> Iterator[None]:
+def _as_gang_error(where: str, *also: type[Exception]) -> Iterator[None]:
     try:
         yield
-    # torch's DistErrors are RuntimeErrors; an aborted gather of objects leaves bytes that are no pickle
-    except (RuntimeError, ConnectionError, TimeoutError, EOFError, pickle.UnpicklingError) as error:
+    # torch's DistErrors are RuntimeErrors
+    except (RuntimeError, ConnectionError, TimeoutError, EOFError, *also) as error:
         raise GangError(
             "lost contact with the other ranks",
             where=where,

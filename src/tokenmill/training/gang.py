@@ -1,13 +1,19 @@
 """Rendezvous of a gang: its ranks agree on a network, connect, and run a test all-reduce.
 
-    rank 0        opens a store on a free port, and publishes the port with all its addresses
-    other nodes   try every address, and count in the store those that they reach
-    all ranks     take the address that most reach; gloo binds the interface that leads to it
+The ranks of one node meet in a file that only their user can open, and connect over loopback. Across nodes:
+
+    rank 0        opens a store on each of its addresses, and publishes them with their common port
+    other nodes   try every address, and count in one of the stores those that they reach
+    rank 0        chooses the address that most reach, and closes the other stores
+    all ranks     meet in the chosen store; gloo binds the interface that leads to it
 
 The executor's roll call has already seen all ranks. NCCL chooses its own interface unless the site names one.
 """
 
+import contextlib
+import errno
 import functools
+import os
 import socket
 import time
 from collections.abc import Mapping, Sequence
@@ -15,23 +21,37 @@ from typing import Any
 
 import torch
 
-from tokenmill.environment import NETWORK_INTERFACE, set_defaults, user_variable, variable
+from tokenmill.environment import (
+    LOOPBACK_SOCKETS,
+    NETWORK_INTERFACE,
+    set_defaults,
+    unset_defaults,
+    user_variable,
+    variable,
+)
 from tokenmill.errors import GangError, NodeError
 from tokenmill.executors.gangs.flight_recorder import start_flight_recorder
+from tokenmill.executors.gangs.roll_call import spans_nodes, stop_check
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.parallel.addresses import Address, Route, find_routes, list_addresses
-from tokenmill.parallel.collectives import Store, World, all_reduce
+from tokenmill.parallel.collectives import FileStore, Store, World, all_reduce, store_file, wait_for_ranks
 from tokenmill.parallel.devices import choose_device
 from tokenmill.parallel.mesh import Mesh
 
 __all__ = ["RENDEZVOUS", "check_sum", "choose_device", "connect"]
 
 RENDEZVOUS = "rendezvous"
-"""Key under which rank 0 publishes its addresses and port."""
+"""Key under which rank 0 publishes its addresses, with the store's file or port."""
+_NO_FILE = "no-file"
+"""Key by which a rank reports that it cannot open the store's file, as in a container of its own."""
+_SECOND_RENDEZVOUS = "rendezvous-port"
+"""Key under which rank 0 then publishes a port."""
 _OTHER_NODE = "other-node"
 """Key by which ranks of other nodes report to a rank 0 that has no address for them."""
 _GLOO = "GLOO_SOCKET_IFNAME"
 _LOOPBACK = "127.0.0.1"
+_ON_THIS_NODE = Address(interface="lo", ip=_LOOPBACK)
+_MAX_PORTS_TRIED = 20
 _REACH_SECONDS = 60.0
 """Time to reach a store that listens already; it outlasts NFS's cache of missing names."""
 _NAME_ONE = "name an interface that connects all nodes (`ip address` lists them) as network_interface: NAME"
@@ -60,9 +80,7 @@ def connect(task: Task, mesh: Mesh, device: torch.device, *, timeout_seconds: fl
         check_sum(world)
         return world
     store, own = _meet(task, _own_addresses(task, device), timeout_seconds)
-    set_defaults({_GLOO: variable(NETWORK_INTERFACE) or own.interface})
-    if named := variable(NETWORK_INTERFACE):
-        set_defaults({"NCCL_SOCKET_IFNAME": f"={named}"})  # without the sign, a prefix of names
+    _bind_collectives(own)
     if device.type == "cuda":
         start_flight_recorder(task)
     try:
@@ -116,37 +134,174 @@ def _own_addresses(task: Task, device: torch.device) -> list[Address]:
     return sorted(kept, key=lambda address: address.interface not in of_gloo)
 
 
+def _bind_collectives(own: Address) -> None:
+    """Set the interfaces on which gloo and NCCL listen."""
+    unset_defaults(LOOPBACK_SOCKETS)  # an earlier job of this process may have set them
+    named = variable(NETWORK_INTERFACE)
+    if own.is_loopback:
+        set_defaults(LOOPBACK_SOCKETS)
+    elif named:
+        set_defaults({_GLOO: named, "NCCL_SOCKET_IFNAME": f"={named}"})  # without the sign, a prefix of names
+    else:
+        set_defaults({_GLOO: own.interface})
+
+
+class _FileNotSharedError(Exception):
+    """A rank cannot open the store's file, so the gang needs a port."""
+
+
 def _meet(task: Task, own: Sequence[Address], timeout_seconds: float) -> tuple[Store, Address]:
     """The store, once all ranks have reached it, and the address at which the others reach this rank."""
-    open_store = functools.partial(Store, world_size=task.world_size, timeout_seconds=timeout_seconds)
-    ips = [address.ip for address in own if not address.is_loopback]
-    routes: list[Route] = []
-    if task.rank == 0:
-        store = open_store(host="0.0.0.0", port=0, is_server=True)  # noqa: S104 - other nodes must reach it
-        task.publish(RENDEZVOUS, {"host": socket.gethostname(), "addresses": ips, "port": store.port})
-    else:
-        leader = _wait_for_address(task, timeout_seconds)
-        if (leader["host"], set(leader["addresses"])) != (socket.gethostname(), set(ips)):
-            routes = _reach(task, own, leader, min(timeout_seconds, _REACH_SECONDS))
-        store = open_store(
-            host=routes[0].target if routes else _LOOPBACK, port=leader["port"], is_server=False
-        )
-    for route in routes:
-        store.count(f"reached/{route.target}", 1)
-
-    def check_reachable() -> None:
-        if task.rank == 0 and not ips and task.published(_OTHER_NODE):
-            raise _no_address_error(task)
-
-    store.meet(task.rank, task.world_size, timeout_seconds=timeout_seconds, check=check_reachable)
-    sources = {route.target: route.source for route in routes} or {ip: ip for ip in ips}
-    counts = {target: store.count(f"reached/{target}") for target in sources}
-    if not any(counts.values()):  # all ranks are on this node
-        return store, Address(interface="lo", ip=_LOOPBACK)
-    source = sources[max(counts, key=counts.__getitem__)]
+    meet = _lead if task.rank == 0 else _follow
+    store, source = meet(task, own, timeout_seconds)
+    if source == _LOOPBACK:
+        return store, _ON_THIS_NODE
     # with a named interface the kernel may have sent from another one
     others = [address for address in own if not address.is_loopback]
     return store, next((address for address in others if address.ip == source), others[0])
+
+
+def _external_ips(own: Sequence[Address]) -> list[str]:
+    return [address.ip for address in own if not address.is_loopback]
+
+
+def _lead(task: Task, own: Sequence[Address], timeout_seconds: float) -> tuple[Store, str]:
+    """Hold the rendezvous as rank 0; return the store and this rank's IP address."""
+    ips = _external_ips(own)
+    node = {"host": socket.gethostname(), "addresses": ips}
+    key = RENDEZVOUS
+    if not spans_nodes(task):
+        with store_file() as path:
+            store = FileStore(path, timeout_seconds=timeout_seconds)
+            task.publish(key, {**node, "path": path})
+            if _meet_in_file(task, store, timeout_seconds):
+                return store, _LOOPBACK
+        task.log.info("a rank cannot open %s, so the ranks meet on a port", path)
+        key = _SECOND_RENDEZVOUS
+    stores = _open_stores(task, ips, timeout_seconds)
+    task.publish(key, {**node, "port": stores[_LOOPBACK].port})
+    chosen = _choose_address(task, stores, timeout_seconds)
+    for each in stores.values():
+        each.count("chosen", 1 + [_LOOPBACK, *ips].index(chosen))
+    stores[chosen].meet(0, task.world_size, timeout_seconds=timeout_seconds)
+    return stores[chosen], chosen  # the other stores close with their last reference
+
+
+def _follow(task: Task, own: Sequence[Address], timeout_seconds: float) -> tuple[Store, str]:
+    """Join the rendezvous of rank 0; return the store and this rank's IP address."""
+    leader = _wait_for_address(task, RENDEZVOUS, timeout_seconds)
+    if "path" in leader:
+        store = None
+        if _is_own_node(leader, own):
+            with contextlib.suppress(OSError):
+                store = FileStore(leader["path"], timeout_seconds=timeout_seconds)
+        if store is None:
+            task.publish(_NO_FILE, {"host": task.host})
+        elif _meet_in_file(task, store, timeout_seconds):
+            return store, _LOOPBACK
+        leader = _wait_for_address(task, _SECOND_RENDEZVOUS, timeout_seconds)
+    return _follow_on_port(task, own, leader, timeout_seconds)
+
+
+def _is_own_node(leader: Mapping[str, Any], own: Sequence[Address]) -> bool:
+    return (leader["host"], set(leader["addresses"])) == (socket.gethostname(), set(_external_ips(own)))
+
+
+def _meet_in_file(task: Task, store: Store, timeout_seconds: float) -> bool:
+    """Wait for all ranks; return False if one of them cannot open the file."""
+    check_stop = stop_check(task.stop_requested)  # unlike a port, a file does not show that rank 0 has ended
+
+    def check() -> None:
+        check_stop()
+        if task.rank == 0 and task.published(_NO_FILE):
+            store.count(_NO_FILE, 1)
+        if store.count(_NO_FILE):
+            raise _FileNotSharedError
+
+    try:
+        store.meet(task.rank, task.world_size, timeout_seconds=timeout_seconds, check=check)
+    except _FileNotSharedError:
+        return False
+    return True
+
+
+def _open_stores(task: Task, ips: Sequence[str], timeout_seconds: float) -> dict[str, Store]:
+    """Return a store for loopback and for each IP address, all with one port."""
+    listen = functools.partial(
+        Store, world_size=task.world_size, is_server=True, is_private=True, timeout_seconds=timeout_seconds
+    )
+    for _ in range(_MAX_PORTS_TRIED):
+        stores = {_LOOPBACK: listen(host=_LOOPBACK, port=0)}
+        errors = {}
+        for ip in dict.fromkeys(ips):
+            try:
+                stores[ip] = listen(host=ip, port=stores[_LOOPBACK].port)
+            except OSError as error:
+                errors[ip] = error.errno or 0
+        if errno.EADDRINUSE not in errors.values():
+            break
+    for ip, number in errors.items():  # for example, an IPv6 address that is still tentative
+        task.log.warning("the rendezvous cannot listen on %s: %s", ip, os.strerror(number))
+    return stores
+
+
+def _choose_address(task: Task, stores: Mapping[str, Store], timeout_seconds: float) -> str:
+    """Wait for all ranks, and return the IP address that most reach; loopback if all are on this node."""
+
+    def count(key: str) -> int:
+        return sum(store.count(key) for store in stores.values())
+
+    def check_reachable() -> None:
+        if len(stores) == 1 and task.published(_OTHER_NODE):
+            raise _no_address_error(task)
+
+    stores[_LOOPBACK].arrive(0)
+    wait_for_ranks(count, 0, task.world_size, timeout_seconds=timeout_seconds, check=check_reachable)
+    return max(stores, key=lambda ip: count(f"reached/{ip}"))
+
+
+def _follow_on_port(
+    task: Task, own: Sequence[Address], leader: Mapping[str, Any], timeout_seconds: float
+) -> tuple[Store, str]:
+    """Report the addresses of rank 0 that this rank reaches, and meet the others at the chosen one."""
+    open_store = functools.partial(
+        Store,
+        port=leader["port"],
+        world_size=task.world_size,
+        is_server=False,
+        timeout_seconds=timeout_seconds,
+    )
+    reach_seconds = min(timeout_seconds, _REACH_SECONDS)
+    routes = [] if _is_own_node(leader, own) else _reach(task, own, leader, reach_seconds)
+    sources = {route.target: route.source for route in routes}
+    first = next(iter(sources), _LOOPBACK)
+    store = open_store(host=first)
+    for target in sources:
+        store.count(f"reached/{target}", 1)
+    store.arrive(task.rank)
+    number = _wait_for_choice(task, store, timeout_seconds)
+    chosen = [_LOOPBACK, *leader["addresses"]][number - 1]
+    if routes and chosen not in sources:  # its answer may only have been late
+        sources[chosen] = _reach(task, own, {**leader, "addresses": [chosen]}, reach_seconds)[0].source
+    if chosen != first:
+        store = open_store(host=chosen)
+    store.meet(task.rank, task.world_size, timeout_seconds=timeout_seconds)
+    return store, sources.get(chosen, chosen)
+
+
+def _wait_for_choice(task: Task, store: Store, timeout_seconds: float) -> int:
+    """Return the position of the address that rank 0 has chosen, counted from 1."""
+    deadline = time.monotonic() + timeout_seconds
+    while not (number := store.count("chosen")):
+        if time.monotonic() > deadline:
+            raise GangError(
+                "ranks did not come to the rendezvous",
+                where=f"rank {task.rank} of {task.world_size}",
+                expected=f"all ranks within {timeout_seconds:g} s",
+                fix="check the log of rank 0, which names the missing ranks",
+            )
+        time.sleep(0.02)
+    return number
 
 
 def _reach(task: Task, own: Sequence[Address], leader: Mapping[str, Any], seconds: float) -> list[Route]:
@@ -186,9 +341,9 @@ def _no_address_error(task: Task) -> NodeError:
     )
 
 
-def _wait_for_address(task: Task, timeout_seconds: float) -> dict[str, Any]:
+def _wait_for_address(task: Task, key: str, timeout_seconds: float) -> dict[str, Any]:
     deadline, pause = time.monotonic() + timeout_seconds, 0.02
-    while (address := task.published(RENDEZVOUS)) is None:
+    while (address := task.published(key)) is None:
         if task.stop_requested():
             raise TaskStopped
         if time.monotonic() > deadline:

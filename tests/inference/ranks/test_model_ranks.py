@@ -13,6 +13,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 import torch
 from fastapi.testclient import TestClient
+from lib.listeners import list_listeners
 
 from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.errors import ConfigError
@@ -97,10 +98,13 @@ def served(ranks):
 def test_two_ranks_answer_as_one(folder, options):
     load = functools.partial(ModelLoadOptions(threads=1, **options)._load_rank, str(folder))
     found = []
+    before = list_listeners(os.getpid())
     for tp in (1, 2):
         config = EngineConfig(tp=tp, dtype="float64", cache_tokens=96, weights=options.get("weights", ""))
         with open_ranks(load, config) as ranks:
             assert ranks.model.engine.model.layout.tp.size == tp
+            if ranks.others:  # gloo's port is the only one
+                assert [ip for ip, _ in list_listeners(os.getpid()) - before] == ["127.0.0.1"]
             found.append((scheduled(ranks), *served(ranks)))
     assert found[0][:2] == found[1][:2]
     assert found[0][2] == pytest.approx(found[1][2], abs=1e-4)

@@ -97,6 +97,12 @@ def call_roll(
     return {"clock": {"store_seconds": store, "rank_0_seconds": bounds}}
 
 
+def spans_nodes(task: Task) -> bool:
+    """Return whether a roll call has found ranks on several hosts."""
+    roster = task.published(_ROSTER) or {"ranks": {}}
+    return len({here["host"] for here in roster["ranks"].values()}) > 1
+
+
 def _duplicate_rank_error(task: Task, own: Mapping[str, Any]) -> GangError:
     other = task.published(f"here-{task.rank}") or {}
     return GangError(

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from tokenmill.environment import LOOPBACK_SOCKETS, set_defaults, unset_defaults
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import resolve_engine
@@ -21,14 +22,13 @@ from tokenmill.inference.generation.batching import Batcher, Draft
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.ranks.lockstep import LeadingBatcher, follow, naming_lost_rank
 from tokenmill.inference.ranks.rank_processes import LeaderLink, RankProcesses
-from tokenmill.parallel.collectives import Store, World
+from tokenmill.parallel.collectives import FileStore, Store, World, store_file
 from tokenmill.parallel.mesh import Mesh
 
 __all__ = ["ModelLoader", "ModelRanks", "open_ranks"]
 
 ModelLoader = Callable[[EngineConfig, World | None], tuple[LoadedModel, Draft | None]]
 """Loads a rank's part of a model, and the draft. Every rank calls it, so it must be picklable."""
-_HOST = "127.0.0.1"
 _TIMEOUT_SECONDS = 600.0
 """Of a collective; a rank may compile kernels while the others wait."""
 
@@ -75,11 +75,13 @@ def open_ranks(load: ModelLoader, config: EngineConfig) -> Iterator[ModelRanks]:
         yield ModelRanks(*load(config, None))
         return
     _check_gpus(config)
+    set_defaults(LOOPBACK_SOCKETS)  # the other ranks inherit them
     others, is_orderly = RankProcesses(config.tp), False
     try:
-        store = _store(config, port=0)
-        others.send(functools.partial(_run_rank, load, config, store.port))
-        others.meet()
+        with store_file() as path:
+            store = FileStore(path, timeout_seconds=_TIMEOUT_SECONDS)
+            others.send(functools.partial(_run_rank, load, config, path))
+            others.meet()
         with naming_lost_rank(others):
             world = _world(config, 0, store)
         with world, _aborting(world, others), naming_lost_rank(others):
@@ -91,6 +93,7 @@ def open_ranks(load: ModelLoader, config: EngineConfig) -> Iterator[ModelRanks]:
             others.send(None)
         is_orderly = True
     finally:
+        unset_defaults(LOOPBACK_SOCKETS)
         others.close(at_once=not is_orderly)
 
 
@@ -106,14 +109,15 @@ def _aborting(world: World, others: RankProcesses) -> Iterator[None]:
         raise
 
 
-def _run_rank(load: ModelLoader, config: EngineConfig, port: int, link: LeaderLink) -> None:
+def _run_rank(load: ModelLoader, config: EngineConfig, path: str, link: LeaderLink) -> None:
     """Life of a rank other than 0. After an error it leaves no block, which could wait for the others."""
     device = torch.device(config.device)
     if device.type == "cuda":
         config = resolve_engine(replace(config, device=f"cuda:{device.index + link.rank}"))
     torch.set_num_threads(max(config.num_threads, 1))
+    store = FileStore(path, timeout_seconds=_TIMEOUT_SECONDS)
     link.meet()
-    world = _world(config, link.rank, _store(config, port))
+    world = _world(config, link.rank, store)
     model, draft = load(config, world)
     link.meet()
     while (max_rows := link.receive()) is not None:
@@ -121,18 +125,6 @@ def _run_rank(load: ModelLoader, config: EngineConfig, port: int, link: LeaderLi
         follow(batcher, model, link)
         batcher.close()
     world.__exit__(None)
-
-
-def _store(config: EngineConfig, port: int) -> Store:
-    """The rendezvous; port 0 opens it."""
-    return Store(
-        host=_HOST,
-        port=port,
-        world_size=config.tp,
-        is_server=not port,
-        timeout_seconds=_TIMEOUT_SECONDS,
-        is_private=True,
-    )
 
 
 def _world(config: EngineConfig, rank: int, store: Store) -> World:

@@ -270,7 +270,7 @@ def test_a_world_is_notified_that_its_driver_is_gone(monkeypatch: pytest.MonkeyP
 
 def test_a_silent_rank_0_is_not_waited_for_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     class Silent:
-        def send(self, *_: object, **__: object) -> None: ...
+        def Send(self, *_: object, **__: object) -> None: ...  # noqa: N802 - mpi4py's name
 
         def iprobe(self, **_: object) -> bool:
             return False

@@ -190,7 +190,7 @@ class Connection:
         Raises:
             GangError: rank 0 does not answer.
         """
-        self._comm.send(None, dest=0, tag=_ASK)
+        self._send(None, rank=0, tag=_ASK)
         deadline = time.monotonic() + _ANSWER_SECONDS
         while not self._comm.iprobe(source=0, tag=_ANSWER):
             if time.monotonic() > deadline:
@@ -201,8 +201,16 @@ class Connection:
                     fix="read task-0.out beside this file",
                 )
             time.sleep(_POLL_SECONDS)
-        answer: int | None = self._comm.recv(source=0, tag=_ANSWER)
-        return answer
+        return self._receive(rank=0, tag=_ANSWER)
+
+    def _send(self, shard: int | None, *, rank: int, tag: int) -> None:
+        """Send a shard's index in a buffer, since the lowercase methods of mpi4py use pickles."""
+        self._comm.Send(np.array([-1 if shard is None else shard], np.int64), dest=rank, tag=tag)
+
+    def _receive(self, *, rank: int, tag: int) -> int | None:
+        buffer = np.empty(1, np.int64)
+        self._comm.Recv(buffer, source=rank, tag=tag)
+        return None if buffer[0] < 0 else int(buffer[0])
 
     @contextlib.contextmanager
     def handing_out(self, deal: Callable[[], int | None]) -> Iterator[None]:
@@ -213,8 +221,8 @@ class Connection:
             status = self._mpi.Status()
             while not over.wait(_POLL_SECONDS):
                 while self._comm.iprobe(source=self._mpi.ANY_SOURCE, tag=_ASK, status=status):
-                    self._comm.recv(source=status.source, tag=_ASK)
-                    self._comm.send(deal(), dest=status.source, tag=_ANSWER)
+                    self._receive(rank=status.source, tag=_ASK)
+                    self._send(deal(), rank=status.source, tag=_ANSWER)
 
         thread = threading.Thread(target=_or_die, args=(serve,), name="hand-out", daemon=True)
         thread.start()
