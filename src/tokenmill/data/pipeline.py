@@ -47,12 +47,14 @@ from tokenmill.data.filters.toxic_words import ToxicWords, ToxicWordsConfig
 from tokenmill.data.filters.unigram import Unigram, UnigramConfig
 from tokenmill.data.filters.url import Url, UrlConfig
 from tokenmill.data.filters.web_lines import WebLines, WebLinesConfig
+from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.readers import Account, ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.selection.upsample import Upsample, UpsampleConfig
 from tokenmill.data.text.prose import CONTENT_KINDS, KINDS_KEY
 from tokenmill.data.trained.encoder_files import PACKAGES
 from tokenmill.data.writers import PortWriter, WriterConfig
-from tokenmill.errors import ConfigError, InputError, TokenmillError
+from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
+from tokenmill.executors.documents.watch import shorten
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
@@ -233,7 +235,7 @@ def run_blocks(
         if writer.rejected_port:
             config = replace(writer, format="documents")
             rejected = stack.enter_context(PortWriter(task, writer.rejected_port, config, skip_empty=True))
-        _drain(documents, steps, kept, rejected, samples, task.counters)
+        _drain(documents, steps, kept, rejected, samples, task)
         report_reading(task, account)  # may reject the input, so it runs before the files are finalised
     _report(task, account, steps, samples)
 
@@ -262,23 +264,41 @@ def _drain(
     kept: PortWriter | None,
     rejected: PortWriter | None,
     samples: "Samples",
-    counters: Counters,
+    task: Task,
 ) -> None:
+    counters = task.counters
+    writer_guard = DocumentGuard(task, "writer")
+
     def on_drop(document: Document, block: str, reason: str) -> None:
         samples.reject(document, block, reason)
         _count_kinds(document, f"rejected/{block}/{reason}", counters)
         if rejected is not None:
-            document.metadata |= {"rejected_by": block, "reason": reason}
-            rejected.write(document)
+            _write_rejected(rejected, document, {"rejected_by": block, "reason": reason})
 
     for block in blocks:
         block.on_drop = on_drop
+        block.document_guard = DocumentGuard(task, block.name, block.drop_failed)
         documents = block.run(documents)
     for document in documents:
-        samples.keep(document)
-        _count_kinds(document, "kept", counters)
-        if kept is not None:
-            kept.write(document)
+        try:
+            if kept is not None:
+                kept.write(document)
+        except FormatError as error:  # a block has left a value that JSON cannot hold
+            writer_guard.skip(document, error)
+            on_drop(document, "writer", "raised")
+        else:
+            samples.keep(document)
+            _count_kinds(document, "kept", counters)
+
+
+def _write_rejected(rejected: PortWriter, document: Document, verdict: Mapping[str, str]) -> None:
+    """Write a dropped document; only its name and the error, if JSON cannot hold it."""
+    document.metadata |= verdict
+    try:
+        rejected.write(document)
+    except FormatError as error:
+        metadata = {**verdict, "error": f"{error.what}: {error.got}"}
+        rejected.write(Document(shorten(document.id), "", shorten(document.url), metadata))
 
 
 def _count_kinds(document: Document, outcome: str, counters: Counters) -> None:
@@ -348,7 +368,9 @@ def excerpt(document: Document, note: str) -> dict[str, str]:
     """The start of a document as an item of a report."""
     text = document.text
     shown = text if len(text) <= _EXCERPT else f"{text[:_EXCERPT]} … ({len(text):,} characters)"
-    return {"title": document.url or document.id, "text": shown, "note": note}
+    item = {"title": document.url or document.id, "text": shown, "note": note}
+    # Half a surrogate pair, which a block may have left, cannot be stored.
+    return {key: str(value).encode(errors="replace").decode() for key, value in item.items()}
 
 
 def _report(task: Task, account: Account, blocks: Sequence[Block], samples: Samples) -> None:

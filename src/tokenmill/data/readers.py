@@ -37,6 +37,7 @@ from tokenmill.data.formats.progress import ReadProgress
 from tokenmill.data.formats.reading import Account, Format, ReadContext, ReaderConfig
 from tokenmill.data.formats.text import read_text
 from tokenmill.data.formats.warc import read_warc
+from tokenmill.data.guard import report_skipped
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ledger import JobFolder
@@ -271,8 +272,12 @@ def report_reading(task: Task, account: Account) -> None:
 
     Raises:
         FormatError: more of the input is missing than the job tolerates.
+        InputError: more documents have failed than it tolerates.
     """
     account.check(task.job)
+    num_broken = sum(account.broken.values())
+    num_records = account.documents + sum(account.skipped.values()) + num_broken
+    report_skipped(task, num_records=num_records, num_broken=num_broken)
     task.counters.add("read/documents", account.documents)
     task.counters.merge({f"read/consent/{name}": count for name, count in account.consent.items()})
     rows: list[tuple[str, int]] = []

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.data.document import Document
+from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.heldout import choose_heldout, is_chosen, is_heldout
 from tokenmill.data.readers import Account, ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.selection.copies import original_id
@@ -428,13 +429,19 @@ def encode_documents(
     documents = _documents(task, config) if documents is None else documents
     num_bytes, is_checked = 0, False
     documents = _without_heldout_copies(_encodable(documents, task), config.heldout_share, task)
-    for batch in _batches(documents, config.batch_documents):
-        texts = [document.text for document in batch]
-        if not is_checked:
-            _check_encoder(tokenizer, texts, task)
-            is_checked = True
+
+    def encode(admitted: Iterator[Document]) -> Iterator[tuple[list[Document], Encoded]]:
+        nonlocal is_checked
+        for batch in _batches(admitted, config.batch_documents):
+            texts = [document.text for document in batch]
+            if not is_checked:
+                _check_encoder(tokenizer, texts, task)
+                is_checked = True
+            yield batch, tokenizer.encode_flat(texts).with_end(tokenizer.end_id, tokenizer.special.begin)
+
+    for batch, encoded in DocumentGuard(task, "tokenizer").stream(documents, encode):
         num_bytes += sum(document.num_bytes for document in batch)
-        yield batch, tokenizer.encode_flat(texts).with_end(tokenizer.end_id, tokenizer.special.begin)
+        yield batch, encoded
     task.counters.add("text_bytes", num_bytes)
     task.counters.add(f"encoder/{tokenizer.encoder}_shards", 1)
     task.report.bars("Encoder", unit="shards", rows=[(tokenizer.encoder, 1)])

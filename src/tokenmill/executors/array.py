@@ -5,6 +5,7 @@
 3. Stand by: take over the shards of dead tasks, and stragglers.
 """
 
+import faulthandler
 import functools
 import logging
 import os
@@ -12,7 +13,11 @@ import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-from tokenmill.executors.attempt import TaskPosition, run_attempt
+from tokenmill.executors.attempt import TaskPosition, new_record, run_watched
+from tokenmill.executors.documents.faults import needs_isolation, resume_search
+from tokenmill.executors.documents.isolation import run_isolated
+from tokenmill.executors.documents.watch import DocumentWatch
+from tokenmill.executors.failures import memory_cap
 from tokenmill.executors.job import Shard
 from tokenmill.executors.leases import (
     Heartbeat,
@@ -64,6 +69,8 @@ def work_array(
     folder: JobFolder, place: TaskPosition, stop: Stop, take: Callable[[], Shard | None] | None
 ) -> None:
     """Work on shards until none is left for this task; arguments as in ``worker.work``."""
+    if not place.in_driver and not faulthandler.is_enabled():
+        faulthandler.enable(2)  # a crash in native code leaves its stack in the task's output
     with Heartbeat(folder, place.launch, place.index, place.host) as heartbeat:
         _ArrayTask(folder, place, stop, heartbeat).run(take)
 
@@ -77,6 +84,8 @@ class _ArrayTask:
         self._is_faulty = False
         self._groups: set[int] = set()
         """Thousands in which this task has done a shard."""
+        self._attempted: dict[int, set[int]] = {}
+        """Thousand -> its shards that are known to have records; no other shard's are searched for."""
 
     def run(self, take: Callable[[], Shard | None] | None) -> None:
         self._await_plan()
@@ -167,10 +176,12 @@ class _ArrayTask:
     def _mean_seconds(self) -> float:
         return self._seconds_tried / max(1, self._num_tried)
 
-    def _try(self, shard: Shard) -> str:
+    def _try(self, shard: Shard, *, num_alive: int = 0) -> str:
         started = time.monotonic()
         with self._heartbeat.working_on(shard.index):
-            outcome = run_attempt(self._folder, shard, self._place, self._stop.requested, self._heartbeat)
+            outcome = self._attempt(shard, num_alive)
+            while outcome == "search" and not self._stop.requested():
+                outcome = "late" if self._folder.is_settled(shard.index) else self._attempt(shard, num_alive)
         seconds = time.monotonic() - started
         self._num_tried, self._seconds_tried = self._num_tried + 1, self._seconds_tried + seconds
         _log.info("shard %d: %s in %.2f s", shard.index, outcome, seconds)
@@ -184,6 +195,31 @@ class _ArrayTask:
             self._groups.add(shard.index // PER_GROUP)
             self._folder.folding.after_shard(shard.index)
         return outcome
+
+    def _attempt(self, shard: Shard, num_alive: int) -> str:
+        """Attempt a shard without the documents that have ended earlier attempts; ``num_alive`` still run."""
+        folder = self._folder
+        resources = folder.job.resources
+        attempted = self._attempted_near(shard)
+        earlier = folder.attempts(f"{shard.index:05d}.") if shard.index in attempted else []
+        attempted.add(shard.index)
+        record = new_record(folder, shard, self._place)
+        is_at_cap = record["memory_bytes"] >= memory_cap(resources)
+        search = resume_search(earlier, folder.plan_inputs, resources.max_lost)
+        watch = DocumentWatch(search=search, is_at_memory_cap=is_at_cap)
+        if needs_isolation(earlier, num_alive=num_alive, is_at_memory_cap=is_at_cap):
+            return run_isolated(folder, shard, self._place, self._stop, record=record, watch=watch)
+        stop = self._stop.requested
+        return run_watched(folder, shard, self._place, stop, self._heartbeat, record=record, watch=watch)
+
+    def _attempted_near(self, shard: Shard) -> set[int]:
+        """Return the attempted shards of a shard's thousand; a job's first launch needs no listing."""
+        group = shard.index // PER_GROUP
+        if group not in self._attempted:
+            is_first_launch = self._folder.intent(self._place.launch).get("number") == 0
+            files = self._folder.attempt_files
+            self._attempted[group] = set() if is_first_launch else files.attempted_shards(group)
+        return self._attempted[group]
 
     def _retryable(self, failed: Sequence[Shard]) -> list[Shard]:
         """Failed shards that this task should retry; quarantines those without attempts left."""
@@ -274,6 +310,7 @@ class _ArrayTask:
         if self._folder.lease(self._place.launch, shard.index, holder, held.generation + 1):
             why = "its task fell silent" if held.is_silent else f"a straggler, {held.seconds:.1f} s"
             _log.info("shard %d is taken over: %s", shard.index, why)
-            if self._try(shard) == "error":
+            self._attempted_near(shard).add(shard.index)
+            if self._try(shard, num_alive=0 if held.is_silent else 1) == "error":
                 self._retryable([shard])
         self._heartbeat.idle()

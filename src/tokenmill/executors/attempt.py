@@ -23,7 +23,9 @@ from typing import Any
 import tokenmill
 from tokenmill import storage, values
 from tokenmill.allowed_code import allow_imports
-from tokenmill.errors import ConfigError, GangError, HangError, StorageError, TokenmillError
+from tokenmill.errors import ConfigError, GangError, StorageError, TokenmillError
+from tokenmill.executors.documents.attempts import record_search_step, watch_documents
+from tokenmill.executors.documents.watch import DocumentWatch, SearchStep
 from tokenmill.executors.failures import error_class
 from tokenmill.executors.gangs.gpu_health import check_gpu_health
 from tokenmill.executors.gangs.hang import watch_for_hang
@@ -91,9 +93,23 @@ def run_attempt(
     ``stop`` becomes ``Task.stop_requested``. ``heart`` interrupts the entry when another attempt has
     committed the shard.
     """
+    record = new_record(folder, shard, place)
+    return run_watched(folder, shard, place, stop, heart, record=record, watch=DocumentWatch())
+
+
+def run_watched(
+    folder: JobFolder,
+    shard: Shard,
+    place: TaskPosition,
+    stop: Callable[[], bool],
+    heart: Heartbeat | None = None,
+    *,
+    record: Mapping[str, Any],
+    watch: DocumentWatch,
+) -> str:
+    """As ``run_attempt``, with a further outcome: search, if a document is suspected and a retry is due."""
     job = folder.job
-    attempt = attempt_name(place, job.layout)
-    record = _new_record(folder, shard, place, attempt)
+    attempt = record["attempt"]
     folder.write_attempt(record)
     with _attempt_log(folder, shard.index, attempt, place.rank) as log:
         log.info(
@@ -119,8 +135,8 @@ def run_attempt(
         )
         task.host = place.host
         task.world = place.world or _file_world(task)
-        end = functools.partial(_exit_on_hang, folder, record, task, place)
-        with _watch(folder, task, end) if job.layout == "gang" and not place.in_driver else nullcontext():
+        task.document_watch = watch
+        with _watch(folder, task, record, place, heart):
             outcome, error = _call(folder, task, record, heart)
         log.info("outcome: %s", outcome)
     if outcome == "done" and not place.rank:
@@ -137,12 +153,13 @@ def attempt_name(place: TaskPosition, layout: str) -> str:
     return f"{place.launch}-s{place.segment}r{place.restart}{step}"
 
 
-def _new_record(folder: JobFolder, shard: Shard, place: TaskPosition, attempt: str) -> dict[str, Any]:
+def new_record(folder: JobFolder, shard: Shard, place: TaskPosition) -> dict[str, Any]:
+    """Return the record of an attempt that begins now."""
     job = folder.job
     intent = folder.intent(place.launch)
     record: dict[str, Any] = {
         "shard": shard.index,
-        "attempt": attempt,
+        "attempt": attempt_name(place, job.layout),
         "rank": place.rank,
         "world_size": place.world_size,
         "launch": place.launch,
@@ -266,7 +283,14 @@ def _file_world(task: Task) -> TaskWorld:
     )
 
 
-def _watch(folder: JobFolder, task: Task, end: Callable[[HangError], None]) -> AbstractContextManager[None]:
+def _watch(
+    folder: JobFolder, task: Task, record: Mapping[str, Any], place: TaskPosition, heartbeat: Heartbeat | None
+) -> AbstractContextManager[None]:
+    if task.job.layout != "gang":
+        return watch_documents(folder, task, record, heartbeat, may_exit=not place.in_driver)
+    if place.in_driver:
+        return nullcontext()
+    end = functools.partial(_exit_on_hang, folder, record, task, place)
     url = folder.log_url(task.shard.index, task.attempt, task.rank)
     return watch_for_hang(task, end, storage.local_path(url) if storage.is_local(url) else None)
 
@@ -286,9 +310,9 @@ def _exit_on_hang(
 
 def _call(
     folder: JobFolder, task: Task, record: Mapping[str, Any], heartbeat: Heartbeat | None
-) -> tuple[str, Exception | None]:
+) -> tuple[str, BaseException | None]:
     """Call the entry and commit; returns the outcome and the error."""
-    error: Exception | None = None
+    error: BaseException | None = None
     try:
         with _counting_requests(task), open_pause(folder.url).applied():
             outcome = _work_and_commit(folder, task, record, heartbeat)
@@ -297,6 +321,9 @@ def _call(
     except Overtaken:
         task.log.info("another attempt was first, or the shard was cancelled")
         outcome = "late"
+    except SearchStep as step:
+        task.log.warning("%s; the shard starts again", step, exc_info=step.__cause__ or step)
+        outcome, error = "search", step
     except Exception as error_of_entry:
         raised = full_disk_error(error_of_entry, folder.url.rpartition("/jobs/")[0]) or error_of_entry
         if isinstance(raised, ModuleNotFoundError) and raised.name:
@@ -411,7 +438,7 @@ def _winner(folder: JobFolder, task: Task) -> str:
         return ""
 
 
-def _discard(folder: JobFolder, task: Task, error: Exception | None) -> None:
+def _discard(folder: JobFolder, task: Task, error: BaseException | None) -> None:
     """Remove the private files of an attempt that will not be committed; ``tokenmill gc`` finds what stays.
 
     They are kept if a record may still refer to them: on stores without exclusive creation, and after a
@@ -428,8 +455,12 @@ def _discard(folder: JobFolder, task: Task, error: Exception | None) -> None:
 
 
 def _write_end(
-    folder: JobFolder, record: Mapping[str, Any], task: Task, outcome: str, error: Exception | None
+    folder: JobFolder, record: Mapping[str, Any], task: Task, outcome: str, error: BaseException | None
 ) -> None:
+    usage = {"cpu_seconds": cpu_seconds() - task.cpu_start, "max_rss_bytes": peak_rss_bytes()}
+    if isinstance(error, SearchStep):
+        record_search_step(folder, {**record, **usage}, task.document_watch.search, error, "error")
+        return
     folder.write_attempt(
         {
             **record,
@@ -439,8 +470,7 @@ def _write_end(
             "class": "" if error is None else error_class(error),
             "ended": time.time(),
             "seconds": time.time() - record["started"],
-            "cpu_seconds": cpu_seconds() - task.cpu_start,
-            "max_rss_bytes": peak_rss_bytes(),
+            **usage,
         }
     )
 

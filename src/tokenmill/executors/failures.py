@@ -9,6 +9,7 @@ r"""Failure classes and the retry policy: pure functions of attempt records.
     oom         the task ran out of memory                   more memory, up to max_memory_bytes
     timeout     a whole time limit was too short             more time, up to max_time_seconds
     cut         the limit came while it did later shards     tried again
+    document    a document is suspected                      tried again, see ``documents.faults``
     node        the node failed                              \
     preempted   another job took its place                    |  tried again, at most max_lost times;
     cancelled   the task was cancelled                        |  nothing of it counts as the user's
@@ -67,7 +68,7 @@ OWN = ("mistake", "hardware", "error", "disk", "hang")
 """Classes that count as errors of the entry."""
 LOST = ("node", "preempted", "cancelled", "launch", "network", "storage", "killed", "lost")
 """Classes that are not blamed on the shard until they recur ``max_lost`` times."""
-CLASSES = (*OWN, "oom", "timeout", "cut", *LOST)
+CLASSES = (*OWN, "oom", "timeout", "cut", "document", *LOST)
 STATES: Mapping[str, str] = {
     "OUT_OF_MEMORY": "oom",
     "TIMEOUT": "timeout",
@@ -88,6 +89,7 @@ _BAD_SHARDS = 3
 """Different shards that fail on one node before it is avoided."""
 NOT_THE_NODE = ("mistake", "cancelled", "preempted", "network", "timeout", "cut", "oom")
 """Classes that would have been the same on any node."""
+_NO_BAD_HOST = ("mistake", "cancelled", "document")
 _OUTAGE_ERRORS = (errno.EIO, errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN, errno.ESHUTDOWN)
 """Errors of NFS, Lustre and FUSE clients whose server is away, or has evicted them."""
 _FAULTY_GPU = re.compile(r"uncorrectable (ECC|NVLink) error|fallen off the bus")
@@ -299,7 +301,7 @@ def bad_hosts(records: Sequence[Mapping[str, Any]]) -> list[str]:
     for record in records:
         if record["outcome"] in ("done", "late"):
             good.add(str(record["host"]))
-        elif record["outcome"] in ("error", "lost") and record.get("class") not in ("mistake", "cancelled"):
+        elif record["outcome"] in ("error", "lost") and record.get("class") not in _NO_BAD_HOST:
             failed[str(record["host"])].add(int(record["shard"]))
     if not good:
         return []  # the nodes are not the cause

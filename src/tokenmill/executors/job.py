@@ -24,6 +24,7 @@ from typing import Any, Literal
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, StorageError
+from tokenmill.executors.documents.watch import DocumentWatch
 from tokenmill.executors.events import Event, EventKind, record_event
 from tokenmill.executors.gangs.pace import Pace
 from tokenmill.executors.gangs.world import TaskWorld
@@ -144,7 +145,7 @@ class Resources:
     """Groups of consecutive ranks of a gang with different resources; empty: all ranks are alike."""
     hang_seconds: float = 0.0
     """End an attempt of a gang that shows no progress (a step of a training, ``Task.tell``, an output) for so
-    long; 0: never."""
+    long; 0: never. In an array, the time that a block may take for one document; 0: three minutes."""
     tasks_per_node: int = 0
     """Ranks of a gang on each node of a SLURM cluster; 0: it follows from the nodes and ``node_groups``."""
     spare_nodes: int = 0
@@ -218,7 +219,8 @@ class Tolerance:
     """
 
     broken_share: float = 0.01
-    """Share of a shard's records, and of its bytes, that may be unreadable."""
+    """Share of a shard's records, and of its bytes, that may be unreadable. Documents on which a block
+    fails count among them."""
     lost_files: bool = False
     """Whether files may be entirely unreadable or truncated."""
 
@@ -467,6 +469,8 @@ class Task:
     """Ports that are released and that no job reads."""
     hardware: Hardware | None = None
     """The GPUs that the run was planned for; None if they are unknown, or the job has none."""
+    document_watch: DocumentWatch = field(default_factory=DocumentWatch, init=False, repr=False)
+    """The document that is being worked on, and those that were skipped."""
     _num_opened: Counter[str] = field(default_factory=Counter, init=False, repr=False)
 
     @property

@@ -116,6 +116,7 @@ class Heartbeat:
         self._number = 0
         self._shard, self._since, self._state = -1, 0.0, "working"
         self._may_interrupt = False
+        self._interruption: BaseException | None = None
         self._lock = threading.Lock()
         self._stopped = threading.Event()
         self._old_handler: Any = None
@@ -185,11 +186,18 @@ class Heartbeat:
     @contextlib.contextmanager
     def interruptible(self) -> Iterator[None]:
         """Allow ``Overtaken`` to be raised anywhere in the main thread during the block."""
+        self._interruption = None
         self._may_interrupt = self._old_handler is not None
         try:
             yield
         finally:
             self._may_interrupt = False
+
+    def interrupt(self, error: BaseException) -> None:
+        """Raise an error in the main thread, if that is within ``interruptible``."""
+        if self._may_interrupt:
+            self._interruption = error
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR2)
 
     def _run(self) -> None:
         while not self._stopped.wait(self._seconds):
@@ -206,6 +214,10 @@ class Heartbeat:
 
     def _interrupt(self, signum: int, frame: object) -> None:
         # between two lines of the main thread, so the flag cannot change meanwhile: never inside a commit
+        error = self._interruption
+        if error is not None and self._may_interrupt:
+            self._interruption = None
+            raise error
         if self._is_overtaken():
             self._may_interrupt = False
             raise Overtaken

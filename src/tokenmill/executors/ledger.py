@@ -19,6 +19,7 @@
       verdicts/            causes of a gang's failed attempts; see ``nodes.blame``
       pause.json           a server's refusal, after which all tasks wait
       now.json             progress message of a running attempt
+      stall.json           message of an attempt that has stalled on a document
       manifest.json        published when every shard is done; what the next job reads
       released/            ports whose files were removed to save space
       withdrawn/           records that no longer count, as they were

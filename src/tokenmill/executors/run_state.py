@@ -24,6 +24,7 @@ from tokenmill.executors.backends.slurm.queue_view import (
     submission_of,
     submissions_of,
 )
+from tokenmill.executors.documents.stalls import read_stall
 from tokenmill.executors.failures import error_type
 from tokenmill.executors.launch import is_queued
 from tokenmill.executors.leases import is_running, machine_id
@@ -85,6 +86,8 @@ class JobStatus:
     """State of its newest launch on SLURM, as ``Activity.kind``; empty if there is none."""
     shard_share: float | None = None
     """The share that is done of the shard of ``left_seconds``; None if unknown."""
+    is_stalled: bool = False
+    """Whether a shard has stalled on a document, which ``message`` then names."""
 
 
 def read_run(run_url: str) -> dict[str, Any]:
@@ -286,7 +289,7 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueView | None)
     elif leased:
         state = "running"
         if not message:
-            progress = _read_progress(folder, leased)
+            progress = read_progress(folder, leased)
             message = str(progress.get("text", ""))
     elif activity.kind == "ended" and not driven:
         is_continued = queue is not None and queue.has_controller()
@@ -309,6 +312,7 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueView | None)
         message=message,
         left_seconds=progress.get("left_seconds"),
         shard_share=progress.get("share"),
+        is_stalled=progress.get("is_stalled", False),
         activity=activity.kind if has_queue else "",
     )
 
@@ -354,8 +358,10 @@ def _reasons(quarantined: Mapping[int, str]) -> str:
     return ("\n" if any("\n" in reason for reason in sharing) else "; ").join(lines)
 
 
-def _read_progress(folder: JobFolder, leased: set[int]) -> Mapping[str, Any]:
+def read_progress(folder: JobFolder, leased: set[int]) -> Mapping[str, Any]:
     """The last progress that a running attempt has reported; empty if there is none."""
+    if stall := read_stall(folder, leased):
+        return {"text": stall, "is_stalled": True}
     url = folder.at("now.json")
     now = storage.read_json(url) if storage.exists(url) else {"shard": -1}
     return now if now["shard"] in leased else {}

@@ -26,6 +26,7 @@ from tokenmill.executors.run_state import (
     folders_of,
     job_status,
     queue_of,
+    read_progress,
     read_run,
 )
 from tokenmill.html.units import duration, moment
@@ -187,9 +188,8 @@ class _Facts:
 
     def message(self, shard: int) -> str:
         """Latest progress message of a shard's running attempt, as a sentence suffix."""
-        url = self.folder.at("now.json")
-        latest = storage.read_json(url) if storage.exists(url) else {"shard": -1}
-        return f"; it says: {latest['text']}" if latest["shard"] == shard else ""
+        latest = read_progress(self.folder, {shard})
+        return f"; it says: {latest['text']}" if latest else ""
 
 
 # Attempts

@@ -12,9 +12,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.executors.documents.watch import SKIPPED_COUNTER, SKIPPED_TITLE
 from tokenmill.executors.inputs.other_runs import merge_command_of_run
 from tokenmill.executors.run_state import read_run
-from tokenmill.html.units import printable
+from tokenmill.html.units import counted, printable
 from tokenmill.operations.funnel import language_warnings
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.report_sections.consent import consent_figures
@@ -65,6 +66,8 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
             result = {"job": job["name"], **figure}
             if figure["title"] == "Loss" and figure.get("x_label") == "step":
                 losses.append(result)
+            elif figure["title"] == SKIPPED_TITLE:
+                continue  # it is printed last, with its count
             elif job.get("is_swept") and not figure["title"].startswith("Warnings of "):
                 continue  # its title does not name the member, so it stays in the job's part of the report
             elif figure["title"] == "Generated text":
@@ -114,8 +117,23 @@ def print_results(report: Mapping[str, Any]) -> None:
     print_reading(report["reading"])
     if "budget" in report:
         print_budget(report["budget"])
+    for job in report["jobs"]:
+        _print_skipped(job)
     for warning in language_warnings(report):  # last, beside the error of a job that got no documents
         print(f"\nwarning: {warning}")
+
+
+def _print_skipped(job: Mapping[str, Any]) -> None:
+    """Print the number of documents on which a job has failed, and name the first ones."""
+    rows = [row for figure in job["figures"] if figure["title"] == SKIPPED_TITLE for row in figure["rows"]]
+    if not rows:
+        return
+    count = sum(int(value) for name, value in job["counters"].items() if name.startswith(SKIPPED_COUNTER))
+    print(f"\nwarning: {job['name']} skipped {counted(count, 'document')}")
+    for row in rows[:_MAX_ROWS]:
+        print(f"  {row[0]}")  # not wrapped, so that ids and URLs can be copied
+    if count > _MAX_ROWS:
+        print(f"  and {count - _MAX_ROWS:,} more; the logs of the job name all")
 
 
 def print_next(report: Mapping[str, Any], run_dir: str) -> None:

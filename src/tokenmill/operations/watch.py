@@ -174,7 +174,7 @@ class _JobWatch:
             status=status,
             usage=usage,
             rate=rate if is_active else 0.0,
-            left_seconds=left_seconds,
+            left_seconds=None if status.is_stalled else left_seconds,
             alive=alive,
             silent=silent,
             counters=counters,

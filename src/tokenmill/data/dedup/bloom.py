@@ -45,6 +45,7 @@ from tokenmill.data.dedup.bloom_size import COUNTS, read_num_items
 from tokenmill.data.dedup.compared import compared_words
 from tokenmill.data.document import ByteSink, Document
 from tokenmill.data.filters.base import Filter
+from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.pipeline import pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.text.mapped import BinaryFormat, unpack_header
@@ -343,8 +344,9 @@ def run_fill(config: FillConfig, task: Task) -> None:
     """Entry: a filter of the shard's documents."""
     account = account_of(task)
     bloom = _new_filter(config.bloom, task)
-    for document in read_documents(pieces_of(task, config.reader.input), config.reader, account):
-        items = items_of(document, config.bloom)
+    documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)
+    guard = DocumentGuard(task, "hashing")
+    for document, items in guard.each(documents, lambda document: items_of(document, config.bloom)):
         bloom.add(items[items != 0] if config.bloom.unit == "lines" else items, document.key)
     with task.output(f"filters/{task.shard_name}.bloom") as output:
         bloom.write(output)

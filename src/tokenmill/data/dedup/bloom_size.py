@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from tokenmill import storage
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.compared import compared_words
+from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.text.plain import plain_of
@@ -43,10 +44,12 @@ def run_count(config: CountConfig, task: Task) -> None:
     """Entry: the numbers of documents, lines and words of the shard, as a JSON file."""
     account = account_of(task)
     counts = dict.fromkeys(_COUNTED.values(), 0)
-    for document in read_documents(pieces_of(task, config.reader.input), config.reader, account):
+    documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)
+    guard = DocumentGuard(task, "counting")
+    for document, words in guard.each(documents, lambda document: compared_words(document, numbers=True)):
         counts["documents"] += 1
         counts["lines"] += plain_of(document).text.count("\n") + 1
-        counts["words"] += len(compared_words(document, numbers=True))
+        counts["words"] += len(words)
     with task.output(f"{COUNTS}/{task.shard_name}.json") as output:
         output.write(storage.dump_json({"version": _VERSION, **counts}))
     report_reading(task, account)

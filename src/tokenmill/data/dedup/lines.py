@@ -33,6 +33,7 @@ from tokenmill.data.dedup.tables import (
 )
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
+from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.pipeline import pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.text.plain import join_lines, lines_of, plain_of
@@ -123,7 +124,7 @@ def run_hashes(config: HashesConfig, task: Task) -> None:
     """Entry: hashes of the shard's lines, as one table (hash, document key), sorted."""
     account = account_of(task)
     documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)
-    rows = sort_rows(_rows_of(documents, config.lines))
+    rows = sort_rows(_rows_of(documents, config.lines, DocumentGuard(task, "hashing")))
     with task.output(f"hashes/{task.shard_name}.table") as output:
         write_table(
             output, "line_hashes", rows, made=PLAIN if config.lines.numbers_alike else PLAIN | NUMBERS
@@ -132,11 +133,11 @@ def run_hashes(config: HashesConfig, task: Task) -> None:
     task.counters.add("lines/compared", len(rows))
 
 
-def _rows_of(documents: Iterable[Document], rules: LineRules) -> Rows:
+def _rows_of(documents: Iterable[Document], rules: LineRules, guard: DocumentGuard) -> Rows:
     hashes: list[int] = []
     keys: list[int] = []
-    for document in documents:
-        distinct = {value for _, value in line_hashes(document, rules)}
+    for document, found in guard.each(documents, lambda document: list(line_hashes(document, rules))):
+        distinct = {value for _, value in found}
         hashes.extend(distinct)
         keys.extend([document.key] * len(distinct))
     return np.stack([np.array(hashes, np.uint64), np.array(keys, np.uint64)], axis=1)

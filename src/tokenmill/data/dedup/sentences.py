@@ -24,6 +24,7 @@ from tokenmill.data.dedup.sentence_ends import Places
 from tokenmill.data.dedup.tables import Rows, comparison_flags, rows_of_files, rows_of_shard, write_table
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
+from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.pipeline import excerpt, pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.text.plain import plain_of, source_pieces
@@ -130,22 +131,30 @@ def run_spans(config: SpansConfig, task: Task) -> None:
     account = account_of(task)
     documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)
     made = PLAIN if config.numbers_alike else PLAIN | NUMBERS
-    rows = _spans(documents, config.span_sentences, made)
+    rows = _spans(documents, config.span_sentences, made, DocumentGuard(task, "hashing"))
     with task.output(f"spans/{task.shard_name}.table") as output:
         write_table(output, "spans", rows, made=made)
     report_reading(task, account)
     task.counters.add("spans/spans", len(rows))
 
 
-def _spans(documents: Iterable[Document], span_sentences: int, made: int) -> Rows:
+def _hash_spans(document: Document, span_sentences: int, made: int) -> Rows:
+    words, firsts = sentences_of(document, made).normal_words()
+    if len(firsts) > span_sentences:
+        return span_hashes(words, firsts, span_sentences)
+    # A short text is compared as a whole, and only with other short texts.
+    words = compared_words(document, numbers=True)
+    whole = span_hashes(words, np.array([0, len(words)]), 1)
+    marked: Rows = whole[whole != 0] ^ _SHORT
+    return marked
+
+
+def _spans(documents: Iterable[Document], span_sentences: int, made: int, guard: DocumentGuard) -> Rows:
     hashes, keys, counts = [np.empty(0, np.uint64)], [0], [0]
-    for document in documents:
-        words, firsts = sentences_of(document, made).normal_words()
-        hashes.append(span_hashes(words, firsts, span_sentences))
-        if len(firsts) <= span_sentences:  # compared as a whole, and only with other short texts
-            words = compared_words(document, numbers=True)
-            whole = span_hashes(words, np.array([0, len(words)]), 1)
-            hashes[-1] = whole[whole != 0] ^ _SHORT
+    for document, spans in guard.each(
+        documents, lambda document: _hash_spans(document, span_sentences, made)
+    ):
+        hashes.append(spans)
         keys.append(document.key)
         counts.append(len(hashes[-1]))
     total = np.array(counts)

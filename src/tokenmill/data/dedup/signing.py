@@ -8,6 +8,7 @@ import numpy as np
 from tokenmill.data.dedup.order import PriorityConfig, SortKeys, content_hash, runs_of
 from tokenmill.data.dedup.signatures import Band, Rows, Signatures
 from tokenmill.data.document import Document
+from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.text.plain import plain_of
 from tokenmill.executors.job import Piece, Task
@@ -56,19 +57,23 @@ def sign_pieces(
     """Signatures of the documents of some pieces, sorted by band and hash; counts what was read."""
     account = account_of(task)
     table = HashTable(hasher.num_bands * (2 if hasher.has_checks else 1))
-    ordered, ends, num_skipped = SortKeys(priority), list[int](), 0
+    ordered = SortKeys(priority)
+    ends: list[int] = []
 
     def track_pieces() -> Iterator[Piece]:
         for piece in pieces:
             yield piece
             ends.append(len(ordered))  # the reader asks for the next piece once this one has no more
 
-    for document in read_documents(track_pieces(), reader, account):
+    def sign(document: Document) -> bool:
         text_hash = content_hash(plain_of(document).data)
-        if hasher.hash(document, text_hash, table.row(len(ordered))):
+        is_hashed = hasher.hash(document, text_hash, table.row(len(ordered)))
+        if is_hashed:
             ordered.add(document, text_hash[0])
-        else:
-            num_skipped += 1
+        return is_hashed
+
+    documents = read_documents(track_pieces(), reader, account)
+    num_skipped = sum(not is_hashed for _, is_hashed in DocumentGuard(task, "hashing").each(documents, sign))
     report_reading(task, account)
     task.counters.add("signatures/documents", len(ordered))
     task.counters.add(f"signatures/{hasher.unhashed}", num_skipped)

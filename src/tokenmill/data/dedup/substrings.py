@@ -16,7 +16,7 @@ Lee et al. 2022, "Deduplicating Training Data Makes Language Models Better", arX
 """
 
 import resource
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Literal
@@ -40,6 +40,7 @@ from tokenmill.data.dedup.suffixes import (
 from tokenmill.data.dedup.tables import Rows, comparison_flags, distinct, rows_of_files, write_table
 from tokenmill.data.document import Document, batched
 from tokenmill.data.filters.base import Filter
+from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.pipeline import excerpt, pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.text.plain import plain_of, source_pieces
@@ -198,9 +199,14 @@ def run_suffixes(config: SuffixesConfig, task: Task) -> None:
     documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)
     keys: list[int] = []
     parts: list[Units] = [np.empty(0, encoder.dtype)]
-    for batch in batched(documents, _BATCH_DOCUMENTS):
+
+    def encode(admitted: Iterator[Document]) -> Iterator[tuple[list[Document], Sequence[Units]]]:
+        for batch in batched(admitted, _BATCH_DOCUMENTS):
+            yield batch, encoder.encode([plain_of(document).text for document in batch])
+
+    for batch, units in DocumentGuard(task, "encoding").stream(documents, encode):
         keys += [document.key for document in batch]
-        parts += encoder.encode([plain_of(document).text for document in batch])
+        parts += units
     ends = np.cumsum([len(part) for part in parts[1:]], dtype=np.uint64)
     window = config.min_length or (100 if config.unit == "bytes" else 50)
     with task.output(f"suffixes/{task.shard_name}.suffixes") as output:

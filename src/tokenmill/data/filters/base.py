@@ -5,7 +5,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from tokenmill.data.document import Document
+from tokenmill.data.guard import DocumentGuard
 from tokenmill.errors import TokenmillError
+from tokenmill.executors.documents.faults import DocumentFault
 from tokenmill.telemetry import Counters
 
 __all__ = ["Block", "Filter", "OnDrop", "Tally"]
@@ -56,6 +58,8 @@ class Block:
         self.on_drop: OnDrop = _ignore
         self.position: int | None = None
         """Index in the config's list of blocks; errors name it in their fix."""
+        self.document_guard: DocumentGuard | None = None
+        """Skips the documents on which the block fails; outside a job, errors are raised instead."""
 
     def process(self, documents: Iterator[Document]) -> Iterator[Document]:
         """Transform the documents; call ``drop`` for each one that is removed."""
@@ -66,10 +70,20 @@ class Block:
         self.tally.dropped[reason] = self.tally.dropped.get(reason, 0) + 1
         self.on_drop(document, self.name, reason)
 
+    def drop_failed(self, document: Document, fault: DocumentFault) -> None:
+        """Record a document that the guard has skipped."""
+        document.metadata["error"] = fault.detail
+        self.drop(document, fault.kind)
+
+    def _guarded(self, documents: Iterator[Document]) -> Iterator[Document]:
+        if self.document_guard is None:
+            return self.process(documents)
+        return self.document_guard.stream(documents, self.process)
+
     def run(self, documents: Iterator[Document]) -> Iterator[Document]:
         """Run ``process``, recording counts and the CPU time of this block alone."""
         tally = self.tally
-        outputs = self.process(self._counted_inputs(documents))
+        outputs = self._guarded(self._counted_inputs(documents))
         while True:
             started = time.thread_time()
             try:
@@ -107,9 +121,16 @@ class Filter(Block):
 
     def process(self, documents: Iterator[Document]) -> Iterator[Document]:
         """Keep or drop each document."""
-        for document in documents:
-            reason = self.judge(document)
+        verdicts: Iterator[tuple[Document, str | None]]
+        if self.document_guard is None:
+            verdicts = ((document, self.judge(document)) for document in documents)
+        else:
+            verdicts = self.document_guard.each(documents, self.judge)
+        for document, reason in verdicts:
             if reason is None:
                 yield document
             else:
                 self.drop(document, reason)
+
+    def _guarded(self, documents: Iterator[Document]) -> Iterator[Document]:
+        return self.process(documents)  # which guards every call of ``judge``

@@ -11,6 +11,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.data.document import Document
+from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.stats.groups import Kind, domain_of, group_of, suffix_of
@@ -102,10 +103,14 @@ def run(config: StatisticsConfig, task: Task) -> None:
         raise ConfigError("no groups", where=task.job.name, expected="all, domain, suffix or language")
     account, shard = account_of(task), ShardValues(config.groups)
     count_tokens = _counter(task, config.tokenizer_input) if config.tokenizer_input else None
+    documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)
+
+    def examine(document: Document) -> tuple[dict[str, str], dict[str, float]]:
+        return {kind: group_of(kind, document) for kind in config.groups}, measure(document, count_tokens)
+
     with _parquet_rows(task) if config.values else contextlib.nullcontext() as write_row:
-        for document in read_documents(pieces_of(task, config.reader.input), config.reader, account):
-            values = measure(document, count_tokens)
-            shard.add({kind: group_of(kind, document) for kind in config.groups}, values)
+        for document, (groups, values) in DocumentGuard(task, "statistics").each(documents, examine):
+            shard.add(groups, values)
             if write_row:
                 write_row(_row(document, values))
     with task.output(f"tallies/{task.shard_name}.tallies") as file:

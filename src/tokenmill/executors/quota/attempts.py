@@ -141,6 +141,10 @@ class AttemptFiles:
         singles = self._layout.paths(_RECORDS)
         return any(f".{launch}-" in path for path in singles) or any(self.read(f"{launch}-"))
 
+    def attempted_shards(self, group: int) -> set[int]:
+        """Shards of one thousand with a record that is not folded; those of unfinished shards never are."""
+        return set(map(number_of, self._layout.paths(_RECORDS, group)))
+
     def num_single(self) -> int:
         """Number of records that are not folded."""
         return len(self._layout.paths(_RECORDS))

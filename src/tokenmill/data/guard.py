@@ -1,0 +1,299 @@
+"""The guard around work on documents: one that fails is skipped, counted and named, and its shard continues.
+
+An error in work on a single document is handled here at once. Crashes, stalls and errors in batches end the
+attempt, and ``executors.documents`` decides what the next one skips.
+"""
+
+import itertools
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from typing import NoReturn, TypeVar
+
+from tokenmill.data.document import Document
+from tokenmill.errors import InputError, TokenmillError
+from tokenmill.executors.documents.faults import DocumentFault
+from tokenmill.executors.documents.watch import (
+    SKIPPED_COUNTER,
+    SKIPPED_TITLE,
+    SearchStep,
+    Work,
+    describe_work,
+    document_key,
+    shorten,
+)
+from tokenmill.executors.failures import error_class
+from tokenmill.executors.job import Task, TaskStopped
+
+__all__: list[str] = []
+
+_Result = TypeVar("_Result")
+OnSkip = Callable[[Document, DocumentFault], None]
+_MAX_EXAMPLES = 200
+_MAX_TRACEBACKS = 3
+_MAX_SEARCHED = 1000
+"""Documents that one trial may find, and from which a search is held to the job's tolerance."""
+_TRIAL_SECONDS = 30.0
+"""Time for which a trial continues past its suspects, since each further error that it finds saves two
+attempts. It is bounded because a block may be slow to start, which it does anew for every document."""
+_MAX_CAUSES = 16
+_GPU_ERRORS = ("OutOfMemoryError", "AcceleratorError")
+"""Errors of torch that depend on the state of the GPU."""
+
+
+class DocumentGuard:
+    """Guards one block of a task, or other work on its documents, which messages call ``block`` too."""
+
+    def __init__(self, task: Task, block: str, on_skip: OnSkip | None = None) -> None:
+        self._task = task
+        self._block = block
+        self._on_skip = on_skip
+        self._watch = task.document_watch
+        self._watch.start()
+        self._search = self._watch.search
+        self._known = {key: fault for (name, key), fault in self._search.skipped.items() if name == block}
+        self._refuse_endless_search()
+
+    def each(
+        self, documents: Iterable[Document], function: Callable[[Document], _Result]
+    ) -> Iterator[tuple[Document, _Result]]:
+        """Yield each document with the result of a function, unless that fails on it."""
+        watch = self._watch
+        for index, document in self._admit(documents):
+            work = (self._block, document, index, index, True)
+            watch.set_work(work)
+            try:
+                result = function(document)
+            except BaseException as error:
+                watch.set_work(None)
+                if not self._is_from_document(error):
+                    raise
+                self._skip_after(error, document, work)
+            else:
+                watch.set_work(None)
+                yield document, result
+
+    def stream(
+        self, documents: Iterable[Document], process: Callable[[Iterator[Document]], Iterable[_Result]]
+    ) -> Iterator[_Result]:
+        """Yield the results of a generator that may hold several documents at a time.
+
+        After an error its state and those documents are lost, so the attempt starts again.
+        """
+        trial = self._search.trial
+        if trial is not None and trial.block == self._block:
+            self._run_trial(trial, documents, process)
+        feed = _Feed(self._block, self._admit(documents), self._watch.set_work)
+        try:
+            for result in process(iter(feed)):
+                feed.pause()
+                yield result
+                feed.resume()
+        except BaseException as error:
+            is_own = not feed.has_failed and self._is_from_document(error)
+            if feed.work is None or not is_own or not self._search.may_blame(self._block, "raised"):
+                raise
+            raise SearchStep([_describe_error(feed.work, error)]) from error
+        finally:
+            feed.pause()
+
+    def skip(self, document: Document, error: Exception) -> None:
+        """Skip a document after an error that the caller has caught."""
+        self._skip_after(error, document, (self._block, document, 0, 0, True))
+
+    def _admit(self, documents: Iterable[Document]) -> Iterator[tuple[int, Document]]:
+        """Number the documents, without those that have ended earlier attempts."""
+        num_given = self._watch.num_given
+        for document in documents:
+            fault = self._known.get(document_key(document)) if self._known else None
+            if fault is not None:
+                self._record(document, fault)
+                continue
+            index = num_given[self._block]
+            num_given[self._block] = index + 1
+            yield index, document
+
+    def _run_trial(
+        self,
+        trial: DocumentFault,
+        documents: Iterable[Document],
+        process: Callable[[Iterator[Document]], Iterable[object]],
+    ) -> None:
+        """Hand the suspects to the block one at a time, and end the attempt with the result."""
+        faults: list[DocumentFault] = []
+        num_tried = 0
+        deadline = math.inf
+        for index, document in self._admit(documents):
+            if index < trial.first:
+                continue
+            deadline = min(deadline, time.monotonic() + _TRIAL_SECONDS)
+            num_tried += 1
+            faults += self._try_alone((self._block, document, index, index, True), process, document)
+            is_finished = index >= trial.last and (not faults or time.monotonic() > deadline)
+            if is_finished or len(faults) >= _MAX_SEARCHED:
+                break
+        if self._watch.num_given[self._block] <= trial.first:
+            return  # the suspects are in a later stream, such as that of the next source
+        if not faults or (trial.first == 0 and len(faults) == num_tried):
+            raise SearchStep([], excused=trial)
+        raise SearchStep(faults)
+
+    def _try_alone(
+        self, work: Work, process: Callable[[Iterator[Document]], Iterable[object]], document: Document
+    ) -> list[DocumentFault]:
+        before = describe_work(work)  # the block may change the id
+        self._watch.set_work(work)
+        try:
+            for _ in process(iter([document])):
+                pass
+        except BaseException as error:
+            if not self._is_from_document(error):
+                raise
+            return [replace(_describe_error(work, error), key=before.key)]
+        finally:
+            self._watch.set_work(None)
+        return []
+
+    def _is_from_document(self, error: BaseException) -> bool:
+        """Return whether an error may be a document's, and is no request to stop or fault of the machine."""
+        if type(error) is TokenmillError and error.__cause__:  # it only adds the line of the custom code
+            error = error.__cause__
+        if isinstance(error, MemoryError):
+            return self._watch.is_at_memory_cap
+        if not isinstance(error, Exception):
+            return type(error).__name__ == "PanicException"  # a library in Rust, such as tokenizers
+        if isinstance(error, TokenmillError | TaskStopped | ImportError):
+            return False
+        return error_class(error) == "error" and not _is_from_machine(error)
+
+    def _skip_after(self, error: BaseException, document: Document, work: Work) -> None:
+        self._watch.num_raised[self._block] += 1
+        self._watch.first_errors.setdefault(self._block, error)
+        is_among_first = self._watch.num_raised[self._block] <= _MAX_TRACEBACKS
+        self._record(document, _describe_error(work, error), error if is_among_first else None)
+
+    def _record(self, document: Document, fault: DocumentFault, error: BaseException | None = None) -> None:
+        fault = replace(fault, detail=self._task.redact(fault.detail))
+        self._task.log.warning("skipped: %s", fault, exc_info=error)
+        self._task.counters.add(SKIPPED_COUNTER + fault.kind, 1)
+        self._watch.num_skipped += 1
+        if len(self._watch.examples) < _MAX_EXAMPLES:
+            self._watch.examples.append(fault)
+        if self._on_skip is not None:
+            self._on_skip(document, fault)
+
+    def _refuse_endless_search(self) -> None:
+        """Apply the tolerance to the documents so far, since each crash or stall costs two attempts."""
+        faults = list(self._known.values())
+        num_fatal = sum(fault.kind != "raised" for fault in faults)
+        if num_fatal <= self._task.job.resources.max_lost and len(faults) < _MAX_SEARCHED:
+            return
+        num_documents = len(faults) + max(fault.last for fault in faults)
+        if len(faults) > _num_tolerated(self._task, num_documents):
+            _refuse(self._task, faults, len(faults), f"the first {num_documents:,} documents")
+
+
+class _Feed:
+    """The input of a guarded generator, which notes the documents that the generator may be working on.
+
+    These are the ones that it has last taken in a row: a batch, or one and those that it has dropped before.
+    """
+
+    def __init__(
+        self, block: str, documents: Iterator[tuple[int, Document]], set_work: Callable[[Work | None], None]
+    ) -> None:
+        self._block = block
+        self._documents = documents
+        self._set_work = set_work
+        self._has_yielded = False
+        self.work: Work | None = None
+        self.has_failed = False
+        """Whether the reader or an earlier block has raised an error."""
+
+    def __iter__(self) -> Iterator[Document]:
+        first = None
+        while True:
+            self._set_work(None)
+            try:
+                index, document = next(self._documents)
+            except StopIteration:
+                self.resume()
+                return
+            except BaseException:
+                self.has_failed = True
+                raise
+            if first is None or self._has_yielded:
+                first = index
+            self._has_yielded = False
+            self.work = (self._block, document, first, index, False)
+            self._set_work(self.work)
+            yield document
+
+    def pause(self) -> None:
+        self._has_yielded = True
+        self._set_work(None)
+
+    def resume(self) -> None:
+        if self.work is not None:
+            self._set_work((*self.work,))  # a new tuple, by which a watcher recognises progress
+
+
+def _is_from_machine(error: BaseException) -> bool:
+    """Return whether the system, a server or a GPU has caused an error, so that a retry may not meet it."""
+    cause: BaseException | None = error
+    for _ in range(_MAX_CAUSES):
+        if cause is None:
+            break
+        if isinstance(cause, ConnectionError) or (isinstance(cause, OSError) and cause.errno is not None):
+            return True
+        if type(cause).__name__ in _GPU_ERRORS:
+            return True
+        cause = cause.__cause__ or cause.__context__
+    return False
+
+
+def _describe_error(work: Work, error: BaseException) -> DocumentFault:
+    cause = error.__cause__ if isinstance(error, TokenmillError) and error.__cause__ else error
+    detail = shorten(f"{type(cause).__name__}: {cause}".removesuffix(": "))
+    return replace(describe_work(work), kind="raised", detail=detail)
+
+
+def report_skipped(task: Task, *, num_records: int, num_broken: int) -> None:
+    """Name the skipped documents in the report; they share the job's tolerance with the broken records.
+
+    Raises:
+        InputError: they are more than the job tolerates.
+        Exception: the first error of a block that has failed on every document.
+    """
+    watch = task.document_watch
+    if not watch.num_skipped:
+        return
+    for block, error in watch.first_errors.items():
+        num_raised = watch.num_raised[block]
+        is_all = num_raised == num_records or 1 < num_raised == watch.num_given[block]
+        if is_all and isinstance(error, Exception) and task.job.tolerance.broken_share < 1:
+            raise error
+    if watch.num_skipped > max(_num_tolerated(task, num_records) - num_broken, _num_tolerated(task, 1)):
+        _refuse(task, watch.examples, watch.num_skipped, f"{num_records:,} records")
+    task.report.note(SKIPPED_TITLE, *map(str, watch.examples), kind="warning")
+    watch.num_skipped = 0  # an entry may read a further input
+    watch.examples.clear()
+
+
+def _num_tolerated(task: Task, num_records: int) -> float:
+    """Return the tolerance as a number; it is rounded up, so that no small shard is lost to one document."""
+    share = task.job.tolerance.broken_share
+    return math.inf if share >= 1 else math.ceil(round(share * num_records, 9))
+
+
+def _refuse(task: Task, faults: Iterable[DocumentFault], count: int, whole: str) -> NoReturn:
+    job = task.job
+    raise InputError(
+        "too many documents fail",
+        where=f"job {job.name}",
+        expected=f"at most {job.tolerance.broken_share:.3g} of {whole}, unreadable ones included",
+        got="\n".join([f"{count:,}, first of all:", *map("    {}".format, itertools.islice(faults, 3))]),
+        fix="repair the code, whose traceback is in the attempt's log, or continue without these documents: "
+        f"--set jobs.{job.name}.tolerance.broken_share=1",
+    )

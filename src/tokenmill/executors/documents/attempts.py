@@ -1,0 +1,80 @@
+"""The part of an attempt that serves the search: its notes in the record, and the thread that ends stalls."""
+
+import contextlib
+import os
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict
+from typing import Any
+
+from tokenmill.executors.documents.faults import RECORD_KEY, Search
+from tokenmill.executors.documents.stalls import StallThread, StallTimer
+from tokenmill.executors.documents.watch import SearchStep
+from tokenmill.executors.job import Task
+from tokenmill.executors.leases import Heartbeat
+from tokenmill.executors.ledger import JobFolder
+
+__all__: list[str] = []
+
+
+@contextlib.contextmanager
+def watch_documents(
+    folder: JobFolder, task: Task, record: Mapping[str, Any], heartbeat: Heartbeat | None, *, may_exit: bool
+) -> Iterator[None]:
+    """Watch the attempt of an array, once its entry turns out to work on documents.
+
+    Without a ``heartbeat`` the attempt is in a child process, whose parent ends stalls.
+    """
+    watch = task.document_watch
+
+    def give_up(step: SearchStep) -> None:
+        if may_exit:
+            try:
+                record_search_step(folder, record, watch.search, step, "lost")
+            finally:
+                os._exit(1)
+
+    def start() -> None:
+        # If the process dies, this is how the next attempt knows that a document may be the cause.
+        task.findings[RECORD_KEY] = _note(folder, watch.search)
+        folder.write_attempt({**record, **task.findings})
+        if heartbeat is not None:
+            timer = StallTimer(folder, task.shard.index, watch.search)
+            thread = StallThread(watch, timer, heartbeat.interrupt, give_up)
+            stack.callback(thread.stop)
+            thread.start()
+
+    with contextlib.ExitStack() as stack:
+        watch.on_start = start
+        yield
+
+
+def record_search_step(
+    folder: JobFolder, record: Mapping[str, Any], search: Search, step: SearchStep, outcome: str
+) -> None:
+    """Record the end of an attempt with its findings; the outcome is ``lost`` if its process has ended."""
+    note = _note(folder, search)
+    for fault in step.faults:
+        texts = {"name": folder.redactor.text(fault.name), "detail": folder.redactor.text(fault.detail)}
+        note["faults"].append(asdict(fault) | texts)
+    if step.excused is not None:
+        note["excused"].append([step.excused.block, step.excused.kind])
+    ending = {
+        "outcome": outcome,
+        "class": "document",
+        "error": folder.redactor.text(str(step)),
+        "ended": time.time(),
+        "seconds": time.time() - record["started"],
+    }
+    folder.write_attempt({**record, **ending, RECORD_KEY: note})
+
+
+def _note(folder: JobFolder, search: Search) -> dict[str, Any]:
+    """Return the value that ``resume_search`` reads from the record of an attempt."""
+    return {
+        "inputs": folder.plan_inputs,
+        "num_skipped": len(search.skipped),
+        "trial": search.trial.block if search.trial else "",
+        "faults": [],
+        "excused": [],
+    }

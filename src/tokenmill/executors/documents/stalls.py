@@ -1,0 +1,150 @@
+"""Stalls of a block on a document: first shown in the status and sent as an alert, then ended."""
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Collection
+from dataclasses import replace
+
+from tokenmill import storage
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.documents.faults import DocumentFault, Search
+from tokenmill.executors.documents.watch import DocumentWatch, SearchStep, describe_work
+from tokenmill.executors.events import Event, record_event
+from tokenmill.executors.ledger import JobFolder
+
+__all__: list[str] = []
+
+DOCUMENT_SECONDS = 180.0
+"""Time for one document in one block, unless the job sets ``hang_seconds``."""
+_FURTHER_DOCUMENT_SHARE = 1 / 60
+"""Share of that time which each further document of a batch adds, enough for an encoder on a CPU."""
+_MAX_BATCH_FACTOR = 20.0
+_MIN_SHOWN_SECONDS = 15.0
+_MAX_POLL_SECONDS = 1.0
+_REFRESH_SECONDS = 10.0
+_GRACE_SECONDS = 3.0
+"""Time for a stalled thread to handle its interruption, which native code never does."""
+_FILE = "stall.json"
+
+
+def read_stall(folder: JobFolder, running: Collection[int]) -> str:
+    """Return the message about a stall in one of the running shards; empty if there is none."""
+    url = folder.at(_FILE)
+    stall = storage.read_json(url) if storage.exists(url) else {"shard": -1}
+    if stall["shard"] not in running:
+        return ""
+    # A task that is killed cannot withdraw its message.
+    age = storage.age_seconds(url, folder.run_url or folder.url) or 0.0
+    return str(stall["text"]) if age <= 3 * _REFRESH_SECONDS + folder.job.resources.lease_seconds else ""
+
+
+class StallTimer:
+    """Times the work of one attempt, which its caller polls at least every ``poll_seconds``."""
+
+    def __init__(
+        self, folder: JobFolder, shard: int, search: Search, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._folder = folder
+        self._shard = shard
+        self._search = search
+        self._clock = clock
+        resources = folder.job.resources
+        self._limit_seconds = resources.hang_seconds or DOCUMENT_SECONDS
+        self._shown_seconds = min(self._limit_seconds / 3, max(resources.lease_seconds, _MIN_SHOWN_SECONDS))
+        self.poll_seconds = min(_MAX_POLL_SECONDS, self._limit_seconds / 10)
+        self._polled_at = clock()
+        self._seconds = 0.0
+        self._shown_at: float | None = None
+
+    def poll(self, unchanged: DocumentFault | None) -> DocumentFault | None:
+        """Return a fault if the work that is ``unchanged`` since the last poll has used up its time."""
+        now = self._clock()
+        passed = min(now - self._polled_at, 2 * self.poll_seconds)  # more: the process was suspended
+        self._polled_at = now
+        if unchanged is None:
+            self.reset()
+            return None
+        self._seconds += passed
+        factor = min(1 + (unchanged.last - unchanged.first) * _FURTHER_DOCUMENT_SHARE, _MAX_BATCH_FACTOR)
+        limit = factor * self._limit_seconds
+        is_due = self._shown_at is None or self._seconds >= self._shown_at + _REFRESH_SECONDS
+        if is_due and self._seconds >= factor * self._shown_seconds:
+            self._show(unchanged, limit)
+        if self._seconds < limit or not self._search.may_blame(unchanged.block, "stalled"):
+            return None
+        option = f"--set jobs.{self._folder.job.name}.resources.hang_seconds=SECONDS"
+        return replace(unchanged, kind="stalled", detail=f"not done in {limit:.4g} s ({option} allows more)")
+
+    def reset(self) -> None:
+        """Start timing anew, and withdraw the message in the status."""
+        if self._shown_at is not None:
+            self._write(-1, "")
+        self._seconds = 0.0
+        self._shown_at = None
+
+    def _show(self, work: DocumentFault, limit_seconds: float) -> None:
+        text = f"shard {self._shard} has stalled for {self._seconds:.0f} s in {work.block}, on {work.subject}"
+        if self._search.may_blame(work.block, "stalled"):
+            text += f"; it starts again after {limit_seconds:.0f} s, and skips a document that stalls twice"
+        text = self._folder.redactor.text(text)
+        if self._shown_at is None:
+            # A dump may have thousands of such documents, so there is one alert for each block.
+            job = self._folder.job.name
+            event = Event(kind="stall", text=text, job=job, key=work.block, details={"shard": self._shard})
+            record_event(self._folder.run_url, event)
+        self._shown_at = self._seconds
+        self._write(self._shard, text)
+
+    def _write(self, shard: int, text: str) -> None:
+        data = storage.dump_json({"shard": shard, "text": text})
+        with contextlib.suppress(TokenmillError, OSError):  # the storage may be what has stalled
+            storage.write_atomic(self._folder.at(_FILE), data, durable=False)
+
+
+class StallThread(threading.Thread):
+    """Watches an attempt from within its process until ``stop``.
+
+    Code that holds the GIL stops this thread, and the heartbeats with it. The task then counts as dead, and
+    the next attempt is watched by its parent process.
+
+    Args:
+        watch: of the attempt.
+        timer: of the attempt.
+        interrupt: raises its argument in the entry's thread.
+        give_up: called if that had no effect.
+    """
+
+    def __init__(
+        self,
+        watch: DocumentWatch,
+        timer: StallTimer,
+        interrupt: Callable[[SearchStep], None],
+        give_up: Callable[[SearchStep], None],
+    ) -> None:
+        super().__init__(name="stalls", daemon=True)
+        self._watch = watch
+        self._timer = timer
+        self._interrupt = interrupt
+        self._give_up = give_up
+        self._ended = threading.Event()
+
+    def run(self) -> None:
+        """Poll the attempt's work."""
+        before = None
+        while not self._ended.wait(self._timer.poll_seconds):
+            work = self._watch.work
+            fault = self._timer.poll(describe_work(work) if work is not None and work is before else None)
+            before = work
+            if fault is not None:
+                step = SearchStep([fault])
+                self._interrupt(step)
+                if not self._ended.wait(_GRACE_SECONDS) and self._watch.work is work:
+                    self._give_up(step)
+        self._timer.reset()
+
+    def stop(self) -> None:
+        """End the thread, if it was started."""
+        self._ended.set()
+        if self.is_alive():
+            self.join()

@@ -1,0 +1,281 @@
+"""Runs with planted documents: only these are missing, and failures with other causes skip none."""
+
+import errno
+import json
+import os
+from dataclasses import replace
+
+import pytest
+from entries import lab_site
+from faults import documents_blocks
+from lib.program import TOOLS
+
+from tokenmill import storage
+from tokenmill.api.documents import read_documents
+from tokenmill.data.dedup import signing
+from tokenmill.errors import ConfigError, JobError
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.backends.mpi.executor import MpiExecutor
+from tokenmill.executors.backends.processes import ProcessesExecutor
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.events import read_events
+from tokenmill.executors.job import Job, Recipe, Resources, Sharding, Tolerance
+from tokenmill.executors.run_state import folders_of
+from tokenmill.operations.report import collect
+from tokenmill.operations.results import print_results
+from tokenmill.tokens.tokenizer import Tokenizer
+
+FILTER = {"kind": "lambda", "function": "faults.documents_blocks.judge"}
+BATCHES = {"kind": "faults.documents_blocks.Numbering"}
+BLOCKS = pytest.mark.parametrize("block", [FILTER, BATCHES], ids=["filter", "batches"])
+
+
+class Corpus:
+    def __init__(self, folder, planted, count=400):
+        folder.mkdir(exist_ok=True)
+        self.url = str(folder / "run")
+        self.path = folder / "in.jsonl"
+        self.others = [f"doc-{n}" for n in range(count) if n not in planted]
+        urls = {n: f"http://a.test/planted/{fault}" for n, fault in planted.items()}
+        rows = [
+            {"id": f"doc-{n}", "text": f"This is text {n} of ours.", "url": urls.get(n, "")}
+            for n in range(count)
+        ]
+        self.path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+    def run_jobs(self, *jobs, executor=None):
+        recipe = Recipe(name="planted", inputs={"docs": (str(self.path),)}, jobs=jobs)
+        return run_recipe(recipe, self.url, executor or LocalExecutor(), retry_failed=True)[-1].counters
+
+    def run(self, *blocks, executor=None, share=0.01, shard_bytes=10**6, **resources):
+        job = Job(
+            name="clean",
+            entry="tokenmill.data.pipeline.run",
+            inputs={"source": "docs"},
+            config={"blocks": list(blocks), "writer": {"format": "jsonl"}},
+            sharding=Sharding(target_bytes=shard_bytes),
+            resources=Resources(**resources),
+            tolerance=Tolerance(broken_share=share),
+        )
+        return self.run_jobs(job, executor=executor)
+
+    @property
+    def folder(self):
+        return list(folders_of(self.url).values())[-1]
+
+    def files(self, port):
+        outputs = self.folder.manifest()["outputs"]
+        return [self.folder.at(each["path"]) for each in outputs if each["name"].startswith(port)]
+
+    def kept(self):
+        return [
+            json.loads(line)
+            for url in self.files("documents")
+            for line in storage.read_bytes(url).splitlines()
+        ]
+
+    def kept_ids(self):
+        return [row["id"] for row in self.kept()]
+
+    def rejected(self):
+        return {each.id: each.metadata["reason"] for each in read_documents(self.files("rejected"))}
+
+
+@BLOCKS
+def test_a_document_that_raises_is_skipped_counted_and_named(tmp_path, capsys, block):
+    corpus = Corpus(tmp_path, dict.fromkeys([0, 37, 38, 399], "raise"))
+    assert corpus.run(block)["skipped_documents/raised"] == 4
+    assert corpus.kept_ids() == corpus.others
+    assert corpus.rejected() == dict.fromkeys(["doc-0", "doc-37", "doc-38", "doc-399"], "raised")
+    if block is BATCHES:
+        assert [row["metadata"]["number"] for row in corpus.kept()] == list(range(396))
+    else:
+        assert len(corpus.folder.attempts()) == 1
+    print_results(collect(corpus.url))
+    output = capsys.readouterr().out
+    assert "warning: clean skipped 4 documents" in output
+    assert "failed on document doc-37 (http://a.test/planted/raise): ValueError: invalid literal" in output
+
+
+@pytest.mark.slow_except("crash-batches")
+@BLOCKS
+@pytest.mark.parametrize("fault", ["crash", "kill", "exit", "deadlock", "backtrack"])
+def test_a_document_that_ends_or_blocks_its_process(tmp_path, block, fault):
+    corpus = Corpus(tmp_path, {137: fault})
+    is_stall = fault in ("deadlock", "backtrack")
+    limits = {"hang_seconds": 2, "lease_seconds": 5} if is_stall else {}
+    corpus.run(block, executor=ProcessesExecutor(1), **limits)
+    assert corpus.kept_ids() == corpus.others
+    assert corpus.rejected() == {"doc-137": "stalled" if is_stall else "crashed"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["processes", "mpi", "slurm", "s3"])
+def test_all_three_in_several_shards(tmp_path, request, monkeypatch, kind):
+    corpus = Corpus(tmp_path, {5: "raise", 137: "crash", 390: "sleep"})
+    executor = ProcessesExecutor(2)
+    if kind == "mpi":
+        request.getfixturevalue("mpi")
+        monkeypatch.setenv("PYTHONPATH", str(TOOLS), prepend=os.pathsep)
+        executor = MpiExecutor(2)
+    elif kind == "slurm":
+        request.getfixturevalue("fake_slurm")
+        executor = SlurmExecutor(replace(lab_site(), variables={"PYTHONPATH": str(TOOLS)}))
+    elif kind == "s3":
+        corpus.url = request.getfixturevalue("s3_base") + "/run"
+    counters = corpus.run(FILTER, executor=executor, shard_bytes=7000, hang_seconds=2)
+    assert corpus.kept_ids() == corpus.others
+    assert [counters[f"skipped_documents/{fault}"] for fault in ("raised", "crashed", "stalled")] == [1, 1, 1]
+
+
+@BLOCKS
+def test_a_stall_is_interrupted_even_in_the_driver(tmp_path, block):
+    corpus = Corpus(tmp_path, {137: "sleep"})
+    corpus.run(block, hang_seconds=0.5)
+    assert corpus.kept_ids() == corpus.others
+    assert corpus.rejected() == {"doc-137": "stalled"}
+    assert [event.kind for event in read_events(corpus.url).values()] == ["stall"]
+
+
+def test_kills_from_outside_skip_nothing(tmp_path):
+    corpus = Corpus(tmp_path, {})
+    block = {"kind": "failing_blocks.KilledOnceAtEach", "folder": str(tmp_path), "ids": ["doc-7", "doc-9"]}
+    corpus.run(block, executor=ProcessesExecutor(1))
+    assert corpus.kept_ids() == corpus.others
+    assert [record["class"] for record in corpus.folder.attempts()] == ["killed", "document", ""]
+
+
+def test_a_block_that_is_slow_to_start_skips_nothing(tmp_path):
+    corpus = Corpus(tmp_path, {})
+    corpus.run({"kind": "failing_blocks.SlowToStart", "seconds": 3}, hang_seconds=0.2)
+    assert corpus.kept_ids() == corpus.others
+
+
+@BLOCKS
+def test_a_block_that_always_raises_fails_with_its_own_error(tmp_path, block):
+    with pytest.raises(JobError, match=r"raised ValueError\s+where: .*documents_blocks.py line"):
+        Corpus(tmp_path, dict.fromkeys(range(40), "raise"), 40).run(block)
+
+
+@pytest.mark.slow
+def test_a_block_that_always_crashes_fails_its_job(tmp_path):
+    with pytest.raises(JobError, match=r"Segmentation fault.*also crashes on other documents"):
+        Corpus(tmp_path, dict.fromkeys(range(400), "crash")).run(FILTER, executor=ProcessesExecutor(1))
+
+
+def test_an_error_of_no_single_document_fails_its_job(tmp_path):
+    with pytest.raises(JobError, match="the table is full"):
+        Corpus(tmp_path, {}).run({"kind": "failing_blocks.FailsFromItsState"})
+
+
+def test_the_search_ends_if_documents_cannot_be_recognised(tmp_path):
+    with pytest.raises(JobError, match="raised ValueError"):
+        Corpus(tmp_path, {9: "raise"}, 40).run({"kind": "failing_blocks.NewIds"}, BATCHES, share=1)
+
+
+def test_the_search_ends_early_beyond_the_tolerance(tmp_path):
+    with pytest.raises(JobError, match=r"too many documents fail(.|\n)*of the first 12 documents"):
+        Corpus(tmp_path, dict.fromkeys(range(10, 400), "sleep")).run(FILTER, hang_seconds=0.3, max_lost=1)
+
+
+@BLOCKS
+def test_the_tolerance_and_its_fix(tmp_path, block):
+    corpus = Corpus(tmp_path, dict.fromkeys(range(50, 55), "raise"))
+    with pytest.raises(JobError, match=r"doc-50(.|\n)*--set jobs.clean.tolerance.broken_share=1"):
+        corpus.run(block)
+    corpus.run(block, share=1)
+    assert corpus.kept_ids() == corpus.others
+
+
+def test_a_small_shard_may_lose_one_document_unless_the_tolerance_is_zero(tmp_path):
+    corpus = Corpus(tmp_path, {2: "raise"}, 5)
+    with pytest.raises(JobError, match="doc-2"):
+        corpus.run(FILTER, share=0)
+    assert corpus.run(FILTER)["skipped_documents/raised"] == 1
+
+
+def test_a_resume_with_repaired_code_skips_nothing(tmp_path, monkeypatch):
+    corpus = Corpus(tmp_path, {2: "raise"})
+    with pytest.raises(JobError):
+        corpus.run(BATCHES, share=0)
+    monkeypatch.setitem(documents_blocks.FAULTS, "raise", lambda: None)
+    corpus.run(BATCHES, share=0)
+    assert len(corpus.kept()) == 400
+
+
+def raising(error, times):
+    errors = [error] * times
+
+    def fault():
+        if errors:
+            raise errors.pop()
+
+    return fault
+
+
+@BLOCKS
+@pytest.mark.parametrize("error", [OSError(errno.EIO, "I/O"), ConnectionError(), MemoryError()], ids=repr)
+def test_faults_of_the_machine_are_retried_and_skip_nothing(tmp_path, monkeypatch, block, error):
+    monkeypatch.setitem(documents_blocks.FAULTS, "raise", raising(error, 1))
+    corpus = Corpus(tmp_path, {2: "raise"})
+    corpus.run(block)
+    assert len(corpus.kept()) == 400
+
+
+def test_a_document_is_too_large_only_when_the_memory_cannot_grow(tmp_path, monkeypatch):
+    monkeypatch.setitem(documents_blocks.FAULTS, "raise", raising(MemoryError(), 1))
+    corpus = Corpus(tmp_path, {2: "raise"})
+    corpus.run(FILTER, memory_bytes=10**9, max_memory_bytes=10**9)
+    assert corpus.kept_ids() == corpus.others
+
+
+def test_a_block_can_still_stop_its_job(tmp_path, monkeypatch):
+    monkeypatch.setitem(documents_blocks.FAULTS, "raise", raising(ConfigError("no such key"), 1))
+    with pytest.raises(JobError, match="no such key"):
+        Corpus(tmp_path, {2: "raise"}).run(FILTER)
+
+
+def test_values_that_json_cannot_hold(tmp_path):
+    corpus = Corpus(tmp_path, {})
+    corpus.run({"kind": "lambda", "function": "failing_blocks.leave_bad_values"})
+    assert corpus.rejected() == {"doc-0": "raised", "doc-3": "raised"}
+    assert len(corpus.kept()) == 398
+
+
+def test_minhash_skips_the_document(tmp_path, monkeypatch):
+    plain_of = signing.plain_of
+    monkeypatch.setattr(signing, "plain_of", lambda each: documents_blocks.judge(each) or plain_of(each))
+    job = Job(name="sign", entry="tokenmill.data.dedup.minhash.run_signatures", inputs={"documents": "docs"})
+    counters = Corpus(tmp_path, {137: "raise"}).run_jobs(job)
+    assert (counters["signatures/documents"], counters["skipped_documents/raised"]) == (399, 1)
+
+
+def test_the_tokenizer_loses_only_the_document_of_a_batch(tmp_path, monkeypatch):
+    train = Job(
+        name="tokenizer",
+        entry="tokenmill.data.tokenize.run_train",
+        inputs={"documents": "docs"},
+        config={"vocab_size": 270, "report_text_bytes": 0},
+    )
+    tokens = Job(
+        name="tokens",
+        entry="tokenmill.data.tokenize.run",
+        inputs={"documents": "docs", "tokenizer": "tokenizer.tokenizer"},
+        config={"provenance": False},
+    )
+    without = Corpus(tmp_path / "without", {})
+    lines = without.path.read_text().splitlines(keepends=True)
+    without.path.write_text("".join(lines[:300] + lines[301:]))
+    without.run_jobs(train, tokens)
+    encode = Tokenizer.encode_flat
+
+    def panic(self, texts, **options):
+        if "This is text 300 of ours." in texts:
+            raise type("PanicException", (BaseException,), {})("as in a library written in Rust")
+        return encode(self, texts, **options)
+
+    monkeypatch.setattr(Tokenizer, "encode_flat", panic)
+    corpus = Corpus(tmp_path / "with", {})
+    assert corpus.run_jobs(train, tokens)["skipped_documents/raised"] == 1
+    assert storage.read_bytes(corpus.files("train")[0]) == storage.read_bytes(without.files("train")[0])

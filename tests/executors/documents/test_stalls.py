@@ -1,0 +1,56 @@
+"""The timer of stalls under a clock that the test moves, and the status that it causes."""
+
+import itertools
+from dataclasses import replace
+
+import pytest
+
+from tokenmill.executors.documents.faults import DocumentFault, Search
+from tokenmill.executors.documents.stalls import StallTimer
+from tokenmill.executors.events import read_events
+from tokenmill.executors.graph import lay_out, write_run
+from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.launch import Launch, record_intent
+from tokenmill.executors.run_state import job_status
+
+WORK = DocumentFault(block="pii", key="0:9:a", name="doc-9", first=9, last=9, is_alone=True)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (tmp_path / "in.txt").write_text("A text.")
+    job = Job(name="clean", entry="tokenmill.data.pipeline.run", inputs={"source": "docs"})
+    recipe = Recipe(name="stall", inputs={"docs": (str(tmp_path / "in.txt"),)}, jobs=(job,))
+    nodes = lay_out(recipe, str(tmp_path / "run"))
+    write_run(recipe, str(tmp_path / "run"), nodes)
+    folder = nodes["clean"].folder
+    folder.ensure_plan()
+    record_intent(Launch(token="abcd0123", folder=folder, num_tasks=1), "processes")
+    folder.lease("abcd0123", 0, {"task": 0})
+    return folder
+
+
+def test_status_and_one_alert_name_the_document_until_it_is_done(folder):
+    timer = StallTimer(folder, 0, Search(), itertools.count().__next__)
+    for _ in range(59):
+        timer.poll(WORK)
+    assert not job_status(folder).is_stalled
+    for _ in range(11):
+        timer.poll(WORK)
+    status = job_status(folder)
+    assert (status.is_stalled, status.left_seconds) == (True, None)
+    assert status.message.startswith("shard 0 has stalled for 70 s in pii, on document doc-9;")
+    assert [(event.kind, event.job) for event in read_events(folder.run_url).values()] == [("stall", "clean")]
+    timer.poll(None)
+    assert not job_status(folder).is_stalled
+
+
+@pytest.mark.parametrize(("num_documents", "seconds"), [(1, 180), (61, 360), (100_000, 3600)])
+def test_a_batch_has_more_time(folder, num_documents, seconds):
+    timer = StallTimer(folder, 0, Search(), itertools.count().__next__)
+    work = replace(WORK, first=0, last=num_documents - 1)
+    assert next(second for second in itertools.count(1) if timer.poll(work)) == seconds
+
+
+def test_a_suspended_process_has_not_stalled(folder):
+    assert StallTimer(folder, 0, Search(), iter([0, 7200]).__next__).poll(WORK) is None
