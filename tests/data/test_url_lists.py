@@ -14,7 +14,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.url import Url, UrlConfig
 from tokenmill.data.url_jobs import CompileUrlsConfig, run_compile
 from tokenmill.data.url_lists import list_of, name_hash, open_list, read_lines, write_list
-from tokenmill.errors import FormatError, InputError, VersionError
+from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
 from tokenmill.executors.job import Piece, Task
 
 OWN = Path(__file__).parents[2] / "configs/data/url_lists"
@@ -62,7 +62,7 @@ FILES = {
         ("https://own.example", "domain"),
         ("https://nothing.example", None),
         ("https://fine.org/bad/page", "url"),
-        ("https://fine.org/bad/page/2", None),
+        ("https://fine.org/bad/page/2", "url"),
         ("https://fine.org/casino", "hard_word"),
         ("https://fine.org/free-win", "soft_words"),
         ("https://fine.org/free-free", None),
@@ -138,3 +138,20 @@ def test_a_list_is_read_however_it_was_saved(tmp_path: Path, encoding: str, end:
     path = tmp_path / "domains.txt"
     path.write_bytes(end.join(["first.example", "# a comment", "", "Second.example "]).encode(encoding))
     assert list(read_lines(str(path))) == ["first.example", "second.example"]
+
+
+def test_invalid_entries_are_refused_or_skipped_on_request(compile_files):
+    files = {"mine.txt": b"# sites\n\n*.a.test\nb.test, c.test\n"}
+    with pytest.raises(ConfigError, match=r"(?s)mine.txt, line 4.*skip_invalid=true"):
+        compile_files(files)
+    found = open_list(compile_files(files, skip_invalid=True))
+    assert found.holds("domains", "a.test")
+    assert found.counted == {"domains": ["a.test"], "urls": []}
+
+
+def test_a_list_of_an_earlier_release_keeps_its_matches(tmp_path):
+    typed = {"domains": "bücher.test", "urls": "a.test:8080/my%20page"}
+    with (tmp_path / "list").open("wb") as file:
+        write_list(file, {kind: np.array([name_hash(text)], np.uint64) for kind, text in typed.items()}, {})
+    block = Url(UrlConfig(list_path=str(tmp_path / "list")))
+    assert all(block.judge(Document(id="a", text="", url=f"http://{text}/")) for text in typed.values())

@@ -196,6 +196,7 @@ class Decontaminate(Filter):
     def judge(self, document: Document) -> str | None:
         """Record the first matching item in the metadata; drop the document or mask the overlap."""
         if not len(self.index.ngrams):
+            self.tally.event("unjudged/no_ngrams" if self.index.items else "unjudged/no_evaluation_sets")
             return None
         starts, rows = self.index.find(words_of(document).normal_hashes)
         if not len(starts) or len(starts) < self._config.min_ngrams:

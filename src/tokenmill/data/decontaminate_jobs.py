@@ -140,6 +140,13 @@ def run_index(config: NgramIndexConfig, task: Task) -> None:
     names = [item.task for item in items]
     rows = [[name, names.count(name), short] for name, short in sorted(num_short.items())]
     task.report.table("Evaluation sets", columns=["set", "items", "too short to be found"], rows=rows)
+    unseen = [name for name, short in sorted(num_short.items()) if short == names.count(name)]
+    if unseen and len(ngrams):  # with an empty index the filter warns
+        text = (
+            f"No item of {', '.join(unseen)} has {config.ngram_words} words, so decontamination cannot find "
+            f"them. Compare fewer words with --set jobs.{task.job.name}.config.ngram_words=N."
+        )
+        task.report.note(f"Warnings of {task.job.name}", text, kind="warning")
 
 
 def _assign_owners(

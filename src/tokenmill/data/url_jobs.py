@@ -1,19 +1,25 @@
 """Job that compiles blocklists of domains, URLs and words into one file for the URL filter."""
 
 from array import array
+from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import chain, islice
 
 import numpy as np
 
+from tokenmill.data.list_entries import read_entries
 from tokenmill.data.pipeline import pieces_of
-from tokenmill.data.url_lists import HASHED, WORDS, kind_of, name_hash, plain_url, read_lines, write_list
-from tokenmill.errors import InputError
-from tokenmill.executors.job import Task
+from tokenmill.data.url_lists import HASHED, MAX_COUNTED, WORDS, kind_of, name_hash, write_list
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.paths import is_description
+from tokenmill.values import added
 
 __all__ = ["CompileUrlsConfig", "run_compile"]
 
 FILE_NAME = "urls.list"
+_MAX_SHOWN = 5
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,6 +30,8 @@ class CompileUrlsConfig:
     """Name of the input with the lists; may be empty if the job has only one input."""
     categories: tuple[str, ...] = ()
     """Folders to take ``domains`` and ``urls`` from; empty: all."""
+    skip_invalid: bool = added(False)
+    """Skip the entries that can never match, with a warning, instead of failing; for a published list."""
 
 
 @ports(lambda config: Ports(needs=(config.input,), gives=("lists",)))
@@ -32,22 +40,41 @@ def run_compile(config: CompileUrlsConfig, task: Task) -> None:
 
     Raises:
         InputError: no file has a recognised name, or a category is missing.
+        ConfigError: an entry can never match.
     """
     entries: dict[str, array[int]] = {kind: array("Q") for kind in HASHED}
     words: dict[str, set[str]] = {kind: set() for kind in WORDS}
-    num_files, categories = 0, set[str]()
+    short_lists = []
+    files = _choose_files(config, task)
+    for kind, piece in files:
+        lines = _read_file(kind, piece, config, task)
+        if kind in HASHED:
+            first = list(islice(lines, MAX_COUNTED + 1))
+            entries[kind].extend(map(name_hash, chain(first, lines)))
+            short_lists.append((kind, first))
+        else:
+            words[kind].update(lines)
+    hashes = {kind: np.unique(np.frombuffer(values, np.uint64)) for kind, values in entries.items()}
+    with task.output(f"lists/{FILE_NAME}") as output:
+        write_list(output, hashes, words, _choose_counted(short_lists))
+    for kind in HASHED:
+        task.counters.add(f"urls/{kind}", len(hashes[kind]))
+    task.counters.add("urls/files", len(files))
+
+
+def _choose_files(config: CompileUrlsConfig, task: Task) -> list[tuple[str, Piece]]:
+    """Return the kind and the file of each wanted list, and warn of files with unknown names."""
+    files = []
+    unknown = []
+    categories = set[str]()
     for piece in pieces_of(task, config.input):
         kind, category = kind_of(piece.name)
         categories |= {category} if kind in HASHED and category else set()
-        if not kind or (kind in HASHED and config.categories and category not in config.categories):
-            continue
-        num_files += 1
-        lines = read_lines(piece.url)
-        if kind in HASHED:
-            entries[kind].extend(name_hash(plain_url(line) if kind == "urls" else line) for line in lines)
-        else:
-            words[kind].update(lines)
-    if not num_files:
+        if not kind and not is_description(piece.name):
+            unknown.append(piece.name)
+        if kind and (kind in WORDS or not config.categories or category in config.categories):
+            files.append((kind, piece))
+    if not files:
         raise InputError(
             "no list among the files",
             where=task.job.name,
@@ -61,9 +88,39 @@ def run_compile(config: CompileUrlsConfig, task: Task) -> None:
             expected=" ".join(sorted(categories)),
             got=" ".join(missing),
         )
-    hashes = {kind: np.unique(np.frombuffer(values, np.uint64)) for kind, values in entries.items()}
-    with task.output(f"lists/{FILE_NAME}") as output:
-        write_list(output, hashes, words)
-    for kind in HASHED:
-        task.counters.add(f"urls/{kind}", len(hashes[kind]))
-    task.counters.add("urls/files", num_files)
+    if unknown:
+        _warn(
+            task,
+            f"Files whose names are not those of a list were not read ({len(unknown):,}), such as "
+            f"{', '.join(unknown[:_MAX_SHOWN])}. Name a list domains, urls, {', '.join(WORDS)} or NAME.txt.",
+        )
+    return files
+
+
+def _read_file(kind: str, piece: Piece, config: CompileUrlsConfig, task: Task) -> Iterator[str]:
+    places = []
+
+    def on_invalid(error: ConfigError) -> None:
+        if not config.skip_invalid:
+            error.fill(error.fix, f"{error.fix}, or --set jobs.JOB.config.skip_invalid=true")
+            raise error
+        places.append(error.where)
+
+    yield from read_entries(kind, piece.url, on_invalid)
+    if places:
+        task.counters.add("urls/invalid", len(places))
+        _warn(task, f"Entries that can never match were skipped ({len(places):,}), the first in {places[0]}.")
+
+
+def _choose_counted(lists: list[tuple[str, list[str]]]) -> dict[str, list[str]]:
+    """Return the entries of the shortest files, by kind; at most ``MAX_COUNTED`` of each kind."""
+    counted: dict[str, list[str]] = {kind: [] for kind in HASHED}
+    for kind, entries in sorted(lists, key=lambda each: len(each[1])):
+        if len(counted[kind]) + len(entries) <= MAX_COUNTED:
+            counted[kind] += entries
+    return counted
+
+
+def _warn(task: Task, text: str) -> None:
+    task.log.warning("%s", text)
+    task.report.note(f"Warnings of {task.job.name}", text, kind="warning")

@@ -1,8 +1,9 @@
 """URL blocklists, compiled into one file that all processes of a node memory-map.
 
 Version 1, little-endian: magic ``TMURLS``, version, CRC-32 of the body, size of a JSON object; the object
-(counts of domains and URLs; words); sorted 64-bit hashes of the domains, then of the URLs. The false positive
-rate is the list's length divided by 2 ** 64.
+(counts of domains and URLs; words; optionally ``counted``, the entries of short files); sorted 64-bit hashes
+of the domains, then of the URLs, in the form of ``list_entries``. The false positive rate is the list's
+length divided by 2 ** 64.
 
 Source files are recognised by name and may be gzipped; lines that begin with # are comments::
 
@@ -24,6 +25,7 @@ import numpy.typing as npt
 from tokenmill import storage
 from tokenmill.data.document import ByteSink
 from tokenmill.data.formats.lines import text_lines
+from tokenmill.data.list_entries import clean_entry, normalize_entry
 from tokenmill.data.text.mapped import BinaryFormat, map_format
 from tokenmill.errors import FormatError, InputError
 
@@ -33,6 +35,8 @@ _HEADER = struct.Struct("<8sIIQ")
 _FORMAT = BinaryFormat(name="a compiled list of URLs", magic=b"TMURLS\0\0", version=1, header=_HEADER)
 WORDS = ("hard_words", "soft_words", "substrings")
 HASHED = ("domains", "urls")
+MAX_COUNTED = 100
+"""Entries up to which a list counts the hits of each; every shard stores these counters."""
 Hashes = npt.NDArray[np.uint64]
 
 
@@ -44,9 +48,11 @@ class UrlList:
     """Sorted hashes of ``domains`` and ``urls``."""
     words: dict[str, frozenset[str]] = field(default_factory=dict)
     """``hard_words``, ``soft_words`` and ``substrings``."""
+    counted: dict[str, list[str]] = field(default_factory=dict)
+    """The entries whose hits are counted, by kind."""
 
     def holds(self, kind: str, name: str) -> bool:
-        """Whether a domain or URL, in lower case, is on the list."""
+        """Whether a domain or URL, in its normal form, is on the list."""
         table = self.hashes[kind]
         if not len(table):
             return False
@@ -71,7 +77,7 @@ def kind_of(name: str) -> tuple[str, str]:
 def read_lines(url: str) -> Iterator[str]:
     """Entries of a text file, plain or compressed, in lower case."""
     for line in text_lines(url):
-        entry = line.strip().lower()
+        entry = clean_entry(line)
         if entry and not entry.startswith("#"):
             yield entry
 
@@ -81,12 +87,17 @@ def plain_url(url: str) -> str:
     return url.split("://", 1)[-1].removeprefix("www.").rstrip("/")
 
 
-def write_list(sink: ByteSink, hashes: dict[str, Hashes], words: dict[str, set[str]]) -> None:
-    """Write a compiled list; ``hashes`` (sorted) and ``words`` are keyed as in ``UrlList``."""
+def write_list(
+    sink: ByteSink,
+    hashes: dict[str, Hashes],
+    words: dict[str, set[str]],
+    counted: dict[str, list[str]] | None = None,
+) -> None:
+    """Write a compiled list; ``hashes`` (sorted), ``words`` and ``counted`` are keyed as in ``UrlList``."""
     meta = {kind: len(hashes[kind]) for kind in HASHED} | {
         kind: sorted(words.get(kind, ())) for kind in WORDS
     }
-    head = json.dumps(meta).encode()
+    head = json.dumps({**meta, "counted": counted} if counted else meta).encode()
     head += b" " * (-len(head) % 8)
     body = head + b"".join(np.asarray(hashes[kind], "<u8").tobytes() for kind in HASHED)
     sink.write(_HEADER.pack(_FORMAT.magic, _FORMAT.version, zlib.crc32(body), len(head)) + body)
@@ -113,16 +124,23 @@ def open_list(url: str) -> UrlList:
     meta = json.loads(bytes(body[:head_bytes]))
     hashes = body[head_bytes:].view("<u8")
     tables = {"domains": hashes[: meta["domains"]], "urls": hashes[meta["domains"] :]}
-    return UrlList(hashes=tables, words={kind: frozenset(meta[kind]) for kind in WORDS})
+    words = {kind: frozenset(meta[kind]) for kind in WORDS}
+    return UrlList(hashes=tables, words=words, counted=meta.get("counted", {}))
 
 
 def list_of(domains: Iterable[str], urls: Iterable[str]) -> UrlList:
-    """Build a small list in memory."""
-    names = {"domains": domains, "urls": urls}
+    """Build a small list in memory; raises ConfigError for an entry that can never match."""
+    given = {"domains": domains, "urls": urls}
+    return build_list({kind: [normalize_entry(kind, text, kind) for text in given[kind]] for kind in HASHED})
+
+
+def build_list(entries: dict[str, list[str]]) -> UrlList:
+    """Build a list in memory from the normalized entries of each kind."""
+    hashes = {kind: np.fromiter(map(name_hash, entries.get(kind, ())), np.uint64) for kind in HASHED}
     return UrlList(
-        hashes={
-            kind: np.unique(np.array([name_hash(name) for name in names[kind]], np.uint64)) for kind in names
-        }
+        hashes={kind: np.unique(values) for kind, values in hashes.items()},
+        words={kind: frozenset(entries.get(kind, ())) for kind in WORDS},
+        counted={kind: names for kind, names in entries.items() if len(names) <= MAX_COUNTED},
     )
 
 

@@ -99,11 +99,15 @@ def test_what_is_no_licence_expression(expression: str) -> None:
         ("see the file", "unreadable_licence"),
         ("", "no_licence"),
         (None, "no_licence"),
-        (["MIT"], "no_licence"),
+        (["MIT"], None),
+        (["MIT", "GPL-3.0"], "licence"),
+        ([], "no_licence"),
+        (float("nan"), "no_licence"),
     ],
 )
-def test_licence_filter(licence: object, reason: str | None) -> None:
-    document = Document(id="a", text="", metadata={"licence": licence})
+@pytest.mark.parametrize("key", ["licence", "license", "detected_licenses"])
+def test_licence_filter(key: str, licence: object, reason: str | None) -> None:
+    document = Document(id="a", text="", metadata={key: licence})
     assert CodeLicence(CodeLicenceConfig()).judge(document) == reason
     kept = CodeLicence(CodeLicenceConfig(keep_unknown=True)).judge(document)
     assert kept == (None if reason == "no_licence" else reason)
@@ -114,3 +118,10 @@ def test_a_language_in_other_letters_is_reported() -> None:
         CodeLanguageConfig(languages=("C", "python"))
     assert caught.value.fix == "write 'Python'"
     CodeLanguageConfig(languages=("A Language of mine",))
+
+
+@pytest.mark.parametrize("value", [{"spdx_id": "GPL-3.0"}, 3, False, [["MIT"]]])
+def test_a_licence_of_another_type_is_refused(value):
+    document = Document(id="a", text="", metadata={"license": value})
+    with pytest.raises(ConfigError, match="document 'a', metadata license"):
+        CodeLicence(CodeLicenceConfig(keep_unknown=True)).judge(document)

@@ -16,6 +16,7 @@ from typing import Literal
 from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
+from tokenmill.data.list_entries import clean_entry
 from tokenmill.data.text.plain import plain_of
 from tokenmill.data.words.languages import DEFAULT, check_code
 from tokenmill.errors import ConfigError, InputError
@@ -70,7 +71,7 @@ class C4BadWords(Filter):
                 fix="--set jobs.JOB.config.blocks.N.lists.en=FILE, and likewise for each language",
             )
         self._config = config
-        allowed = {word for words in config.allowed.values() for word in words}
+        allowed = {clean_entry(word) for words in config.allowed.values() for word in words}
         self._patterns = {
             language: _pattern(language, path, allowed) for language, path in config.lists.items()
         }
@@ -107,6 +108,7 @@ class C4BadWords(Filter):
                 "--set jobs.JOB.config.blocks.N.missing_language=keep",
             )
         self.tally.event(f"without_list/{language}")
+        self.tally.event("unjudged/no_word_list")
 
 
 def _missing(language: str, where: str, path: str) -> InputError:
@@ -121,11 +123,29 @@ def _missing(language: str, where: str, path: str) -> InputError:
 def _pattern(language: str, path: str, allowed: set[str]) -> re.Pattern[str]:
     if not storage.exists(path):
         raise _missing(language, "c4_bad_words.lists", path)
-    words = sorted({line.strip().lower() for line in storage.read_text(path).splitlines()} - allowed - {""})
+    words = sorted(_read_words(path, allowed))
     if not words:
         raise ConfigError("a list of bad words is empty", where=path, fix="check the path")
     choice = "|".join(map(re.escape, words))
     return re.compile(choice if language in WITHOUT_SPACES else rf"(?:\W|^)(?:{choice})(?:\W|$)")
+
+
+def _read_words(path: str, allowed: set[str]) -> set[str]:
+    """Return each entry normalized, and also as it is written, which is what C4 compares."""
+    words = set()
+    for number, line in enumerate(storage.read_text(path).splitlines(), 1):
+        if "\t" in line.strip():
+            raise ConfigError(
+                "a list of bad words has several columns",
+                where=f"{path}, line {number}",
+                expected="one word or phrase",
+                got=repr(line),
+                fix="remove the other columns; the block toxic_words takes weights",
+            )
+        entry = clean_entry(line)
+        if entry and entry not in allowed:
+            words |= {entry, line.strip().lower()}
+    return words
 
 
 def share_of(text: str) -> float:

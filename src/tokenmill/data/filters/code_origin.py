@@ -10,6 +10,7 @@ import re
 from dataclasses import dataclass
 from typing import Literal
 
+from tokenmill.data.consent.stated_licences import read_licences
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.code_languages import LANGUAGES, language_of
@@ -80,7 +81,8 @@ class CodeLicenceConfig:
     licences: tuple[str, ...] = PERMISSIVE
     """SPDX ids of the allowed licences."""
     licence_key: str = "licence"
-    """Metadata key of the SPDX expression, for example ``MIT OR GPL-2.0``."""
+    """Metadata key of the SPDX expression, such as ``MIT OR GPL-2.0``, or of a list, all of which must be
+    allowed. The default also reads ``license``, the plurals, and the keys of The Stack."""
     keep_unknown: bool = False
     """Keep files without a licence; The Stack v2 keeps them, since most of its files have none."""
 
@@ -94,12 +96,15 @@ class CodeLicence(Filter):
         self._allowed = frozenset(name.lower() for name in config.licences)
 
     def judge(self, document: Document) -> str | None:
-        """Evaluate the licence expression."""
-        expression = document.metadata.get(self._config.licence_key)
-        if not isinstance(expression, str) or not expression.strip():
-            return None if self._config.keep_unknown else "no_licence"
+        """Evaluate the licence expressions; raises ConfigError for a value of another type."""
+        expressions = read_licences(document, self._config.licence_key)
+        if not expressions:
+            if not self._config.keep_unknown:
+                return "no_licence"
+            self.tally.event("unjudged/no_licence")
+            return None
         try:
-            allowed = is_allowed(expression, self._allowed)
+            allowed = all(is_allowed(expression, self._allowed) for expression in expressions)
         except ValueError:
             return "unreadable_licence"
         return None if allowed else "licence"

@@ -8,6 +8,7 @@ from tokenmill.data.consent.licences import FAMILIES, family_of
 from tokenmill.data.consent.robots_index import RobotsIndex
 from tokenmill.data.consent.robots_txt import AI_CRAWLERS
 from tokenmill.data.consent.signals import DIRECTIVES, Signal
+from tokenmill.data.consent.stated_licences import read_licences
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block, Filter
 from tokenmill.errors import ConfigError, InputError
@@ -114,6 +115,8 @@ class Consent(Filter):
             return "unrecorded"
         if self._licences and (reason := self._judge_licence(document)):
             return reason
+        if not (self._config.opt_outs or self._directives or self._licences):
+            self.tally.event("unjudged/no_rules")
         if stated is None:
             self.tally.event("kept_unrecorded")
         if crawlers is None:
@@ -128,9 +131,9 @@ class Consent(Filter):
 
     def _judge_licence(self, document: Document) -> str | None:
         """All licences of a page must be wanted, since it does not say which one covers the text."""
-        declared = document.metadata.get("licence")
+        declared = [name for text in read_licences(document) for name in text.split(" AND ")]
         linked = recorded_names(document, "linked_licences") if self._config.trust_links else None
-        names = str(declared).split(" AND ") if declared else linked
+        names = declared or linked
         if not names:
             return "no_licence"
         is_wanted = all({name, family_of(name)} & self._licences for name in map(str.lower, names))

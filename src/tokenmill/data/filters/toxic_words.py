@@ -13,6 +13,8 @@ minorities write about themselves (Dodge et al. 2021, arXiv 2104.08758, section 
 """
 
 import functools
+import math
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
@@ -23,12 +25,14 @@ import numpy.typing as npt
 from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
+from tokenmill.data.list_entries import clean_entry
 from tokenmill.data.words import Hashes, lexicon, words_of
 from tokenmill.errors import ConfigError, InputError
 
 __all__ = ["ToxicWords", "ToxicWordsConfig"]
 
 _MAX_PHRASE_WORDS = 8
+_WEIGHT_WITHOUT_TAB = re.compile(r"(?:\D[,;] ?\d[\d.,]*| \d+\.\d+)$")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,7 +110,7 @@ def read_weights(path: str) -> Mapping[str, float]:
     Raises:
         InputError: there is no such file.
         FormatError: it is not UTF-8.
-        ConfigError: a weight is not a number, or the list is empty.
+        ConfigError: an entry can never match, a weight is not a number, or the list is empty.
     """
     if not storage.exists(path):
         raise InputError(
@@ -118,17 +122,40 @@ def read_weights(path: str) -> Mapping[str, float]:
     weights: dict[str, float] = {}
     for number, line in enumerate(storage.read_text(path).splitlines(), 1):
         phrase, tab, weight = line.strip().partition("\t")
+        phrase = clean_entry(phrase)
         if not phrase or phrase.startswith("#"):
             continue
-        try:
-            weights[phrase.strip()] = float(weight) if tab else 1.0
-        except ValueError as error:
-            raise ConfigError(
-                "a weight is not a number", where=f"{path}, line {number}", expected="1.5", got=weight
-            ) from error
+        where = f"{path}, line {number}"
+        _check_phrase(phrase, where, has_weight=bool(tab))
+        weights[phrase] = _parse_weight(weight, where) if tab else 1.0
     if not weights:
         raise ConfigError("the list of words is empty", where=path, expected="at least one word")
     return weights
+
+
+def _check_phrase(phrase: str, where: str, *, has_weight: bool) -> None:
+    if not 0 < len(lexicon().words(phrase).normal_hashes) <= _MAX_PHRASE_WORDS:
+        expected = f"1 to {_MAX_PHRASE_WORDS} words"
+        raise ConfigError(
+            "a phrase has no words or too many", where=where, expected=expected, got=repr(phrase)
+        )
+    if not has_weight and _WEIGHT_WITHOUT_TAB.search(phrase):
+        raise ConfigError(
+            "a weight does not follow a tab",
+            where=where,
+            got=repr(phrase),
+            fix="put a tab before the weight; if the number belongs to the phrase, add a tab and 1",
+        )
+
+
+def _parse_weight(text: str, where: str) -> float:
+    try:
+        weight = float(text)
+    except ValueError:
+        weight = math.nan
+    if math.isnan(weight):  # a score of NaN would exceed no threshold
+        raise ConfigError("a weight is not a number", where=where, expected="1.5", got=text)
+    return weight
 
 
 def _phrases(weights: Mapping[str, float]) -> Phrases:
@@ -136,13 +163,6 @@ def _phrases(weights: Mapping[str, float]) -> Phrases:
     by_length: dict[int, dict[tuple[int, ...], float]] = {}
     for phrase, weight in weights.items():
         hashes = tuple(lexicon().words(phrase).normal_hashes.tolist())
-        if not 0 < len(hashes) <= _MAX_PHRASE_WORDS:
-            raise ConfigError(
-                "a phrase has no words or too many",
-                where=repr(phrase),
-                expected=f"1 to {_MAX_PHRASE_WORDS} words",
-                got=str(len(hashes)),
-            )
         by_length.setdefault(len(hashes), {})[hashes] = weight
     tables: Phrases = []
     for _, phrases in sorted(by_length.items()):

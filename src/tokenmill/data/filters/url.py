@@ -3,25 +3,31 @@
 Penedo et al. 2023, "The RefinedWeb Dataset for Falcon LLM", arXiv 2306.01116, appendix G.1.
 """
 
-import re
-from collections.abc import Iterable
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Literal
-from urllib.parse import urlsplit
+from urllib.parse import quote, unquote
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.url_lists import WORDS, list_of, open_list, plain_url, read_lines
+from tokenmill.data.list_entries import (
+    WORD_BREAKS,
+    list_domains,
+    list_pages,
+    normalize_entry,
+    read_entries,
+    split_url,
+)
+from tokenmill.data.url_lists import HASHED, WORDS, build_list, open_list, plain_url
 from tokenmill.errors import ConfigError
+from tokenmill.values import Place
 
 __all__ = ["Url", "UrlConfig"]
-
-_WORDS = re.compile(r"[^\w]+|_")
 
 
 @dataclass(frozen=True, kw_only=True)
 class UrlConfig:
-    """Settings of the URL filter; all names in lower case."""
+    """Settings of the URL filter; letter case is ignored."""
 
     kind: Literal["url"] = "url"
     """Block type."""
@@ -32,7 +38,7 @@ class UrlConfig:
     domains_path: str = ""
     """File of more banned domains, one per line; lines that begin with # are comments."""
     urls: tuple[str, ...] = ()
-    """Banned URLs, without protocol and leading www."""
+    """Banned URLs; their subpages and queries are banned too. Scheme, port and leading www are ignored."""
     hard_words: tuple[str, ...] = ()
     """Words that each suffice to drop a URL."""
     soft_words: tuple[str, ...] = ()
@@ -41,6 +47,12 @@ class UrlConfig:
     """Number of distinct soft words that drops a URL."""
     substrings: tuple[str, ...] = ()
     """Banned substrings of a URL reduced to its letters and digits."""
+
+    def check_files(self, place: Place) -> None:
+        """Raise ConfigError for an entry that can never match; called when a recipe is loaded."""
+        for kind in (*HASHED, *WORDS):
+            for index, text in enumerate(getattr(self, kind)):
+                normalize_entry(kind, text, str(place.at(kind, index)))
 
 
 class Url(Filter):
@@ -51,41 +63,65 @@ class Url(Filter):
         if config.min_soft_words < 1:
             raise ConfigError("min_soft_words must be positive", got=str(config.min_soft_words))
         self._config = config
-        domains = read_lines(config.domains_path) if config.domains_path else ()
-        self._lists = [
-            list_of((*config.domains, *domains), config.urls),
-            *([open_list(config.list_path)] if config.list_path else []),
-        ]
-        self._hard_words, self._soft_words, self._substrings = (
-            frozenset(getattr(config, kind)).union(*(item.words.get(kind, ()) for item in self._lists))
-            for kind in WORDS
-        )
+        entries = {
+            kind: [normalize_entry(kind, text, f"url.{kind}") for text in getattr(config, kind)]
+            for kind in (*HASHED, *WORDS)
+        }
+        lists = [build_list(entries)]
+        if config.domains_path:
+            lists.append(build_list({"domains": list(read_entries("domains", config.domains_path))}))
+        if config.list_path:
+            lists.append(open_list(config.list_path))
+        self._lists = {kind: [item for item in lists if len(item.hashes[kind])] for kind in HASHED}
+        self._words = {kind: frozenset[str]().union(*(item.words[kind] for item in lists)) for kind in WORDS}
+        self._is_empty = not any(self._lists.values()) and not any(self._words.values())
+        self._has_ascii_words = all(word.isascii() for words in self._words.values() for word in words)
+        self._events = {
+            (kind, entry): f"{kind}/{quote(entry, safe='', errors='replace')}/entry_hits"
+            for item in lists
+            for kind, names in item.counted.items()
+            for entry in names
+        }
+        for event in self._events.values():
+            self.tally.event(event, 0)
 
     def judge(self, document: Document) -> str | None:
         """Apply the rules in order of domain, URL, hard words, soft words, substrings."""
-        url = document.url.lower()
+        url = document.url.strip().lower()
+        if self._is_empty or not url:
+            self.tally.event("unjudged/no_entries" if self._is_empty else "unjudged/no_url")
+            return None
         plain = plain_url(url)
-        if self._holds("domains", _domains_of(url)):
+        host, rest = split_url(url)
+        domains = list_domains(host)
+        # Earlier releases compiled entries as they were typed, so ``plain`` is compared too.
+        if not plain.isascii():
+            domains += list_domains(plain.partition("/")[0])
+        if self._holds("domains", domains):
             return "domain"
-        if self._holds("urls", [plain]):
+        if self._lists["urls"] and self._holds("urls", {plain, *list_pages(host, rest)}):
             return "url"
-        words = _WORDS.split(plain)
-        if not self._hard_words.isdisjoint(words):
+        return self._judge_words(plain)
+
+    def _judge_words(self, plain: str) -> str | None:
+        # With an ASCII list the escapes stay, as in the filter that made FineWeb.
+        words = WORD_BREAKS.split(plain if self._has_ascii_words else unquote(plain).lower())
+        if self._count_hits("hard_words", self._words["hard_words"].intersection(words)):
             return "hard_word"
-        if sum(word in self._soft_words for word in set(words)) >= self._config.min_soft_words:
+        num_soft = self._count_hits("soft_words", self._words["soft_words"].intersection(words))
+        if num_soft >= self._config.min_soft_words:
             return "soft_words"
         letters = "".join(words)
-        return "substring" if any(part in letters for part in self._substrings) else None
+        found = [part for part in self._words["substrings"] if part in letters]
+        return "substring" if self._count_hits("substrings", found) else None
 
-    def _holds(self, kind: str, names: Iterable[str]) -> bool:
-        return any(item.holds(kind, name) for name in names for item in self._lists)
+    def _holds(self, kind: str, names: Collection[str]) -> bool:
+        found = {name for item in self._lists[kind] for name in names if item.holds(kind, name)}
+        return bool(self._count_hits(kind, found))
 
-
-def _domains_of(url: str) -> Iterable[str]:
-    """The host of a URL and every domain it belongs to, the longest first."""
-    try:
-        host = urlsplit(url if "://" in url else f"http://{url}").hostname or ""
-    except ValueError:  # not a URL by any standard, so it has no domain
-        return []
-    labels = host.rstrip(".").split(".")
-    return [".".join(labels[start:]) for start in range(len(labels))]
+    def _count_hits(self, kind: str, entries: Collection[str]) -> int:
+        """Count a hit for the entries that short lists have, and return the number of all."""
+        for entry in entries:
+            if event := self._events.get((kind, entry)):
+                self.tally.event(event)
+        return len(entries)

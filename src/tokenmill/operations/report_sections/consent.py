@@ -26,14 +26,15 @@ def count_dropped(counters: _Counters, signal: str) -> int:
 def consent_figures(job: Mapping[str, Any], *, only_notable: bool = False) -> list[dict[str, Any]]:
     """Return a table and warnings for a job of a report; none unless it reads pages or filters by consent.
 
-    With ``only_notable`` there are also none for a job that has no filter and has found no opt-out.
+    With ``only_notable`` there are also none for a job that has no filter, and found no opt-out or gap.
     """
     counters: _Counters = job.get("counters", {})
     found = {signal: int(counters.get(f"read/consent/{signal}", 0)) for signal in SIGNALS}
     found["robots_txt"] = int(counters.get("robots_txt/disallowed", 0))
     has_filter = "consent/documents_in" in counters
     has_pages = "read/consent/pages" in counters
-    if not (has_filter or any(found.values()) or (has_pages and not only_notable)):
+    lacks_records = "robots_txt/no_record" in counters
+    if not (has_filter or lacks_records or any(found.values()) or (has_pages and not only_notable)):
         return []
     is_examined = dict.fromkeys(SIGNALS, has_pages) | {"robots_txt": "robots_txt/documents_in" in counters}
     rows = [

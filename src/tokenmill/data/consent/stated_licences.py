@@ -1,0 +1,38 @@
+"""The licences that a document's metadata states, under the keys that data sets use."""
+
+import math
+
+from tokenmill.data.document import Document
+from tokenmill.errors import ConfigError
+
+__all__: list[str] = []
+
+KEYS = ("licence", "license", "licences", "licenses", "detected_licenses", "max_stars_repo_licenses")
+"""The last two are those of The Stack v2 and v1."""
+
+
+def read_licences(document: Document, key: str = "licence") -> list[str]:
+    """Return the licence expressions under ``key``; the default means all of ``KEYS``.
+
+    Raises:
+        ConfigError: a value is neither a text nor a list of texts.
+    """
+    names = (
+        KEYS if key == "licence" else (key, key.replace("licens", "licenc"), key.replace("licenc", "licens"))
+    )
+    found = []
+    for name in dict.fromkeys(names):
+        value = document.metadata.get(name)
+        for item in value if isinstance(value, list | tuple) else [value]:
+            is_gap = item is None or (isinstance(item, float) and math.isnan(item))  # NaN is pandas' gap
+            if isinstance(item, str):
+                found.append(item.strip())
+            elif not is_gap:
+                raise ConfigError(
+                    "a licence is neither a text nor a list of texts",
+                    where=f"document {document.id!r}, metadata {name}",
+                    expected='"MIT" or ["MIT", "Apache-2.0"]',
+                    got=f"{value!r:.200}",
+                    fix="store SPDX ids under this key, or give code_licence another licence_key",
+                )
+    return list(filter(None, found))

@@ -1,0 +1,69 @@
+"""Figures on the filters that protect, from the counters of a whole job.
+
+BLOCK/unjudged/REASON        documents that a block kept because it had nothing to judge them by
+BLOCK/KIND/ENTRY/entry_hits  documents that an entry of a short blocklist matched; the entry is URL-quoted
+"""
+
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import unquote
+
+from tokenmill.html.units import counted
+from tokenmill.telemetry import Report
+
+__all__: list[str] = []
+
+HITS_TITLE = "Blocklist hits in "
+_REASONS = {
+    "no_licence": ("the metadata has no licence", "Name its key in the block's option licence_key."),
+    "no_url": ("the URL is missing", "Name its column with --set jobs.JOB.config.reader.url_key=NAME."),
+    "no_entries": ("its lists are empty", "Check the files and options that should fill them."),
+    "no_word_list": ("the language has no word list", "Add one to the block's option lists."),
+    "no_rules": ("it has no opt-out, directive or licence to check", "Set the block's option opt_outs."),
+    "no_evaluation_sets": (
+        "no evaluation sets are given",
+        "Benchmark items may be in the data; in the shipped recipes, --set inputs.evaluation_sets=NAME.",
+    ),
+    "no_ngrams": ("no evaluation item is long enough to be found", "Lower ngram_words of the index."),
+}
+"""The cause and the fix, by reason."""
+_PLACEHOLDERS = [[f"example.{ending}", "domains", 0] for ending in ("com", "net", "org")]
+"""The rows of the shipped list, which names no real site."""
+
+
+def protection_figures(job: str, counters: Mapping[str, float], *, is_complete: bool) -> list[dict[str, Any]]:
+    """Return a warning for each block that judged nothing, a note if it judged a part, and the hits."""
+    warnings = []
+    notes = []
+    for name, count in sorted(counters.items()):
+        block, _, reason = name.partition("/unjudged/")
+        if not reason or not count:
+            continue
+        cause, fix = _REASONS.get(reason, (reason.replace("_", " "), ""))
+        total = int(counters.get(f"{block}/documents_in", count))
+        documents = counted(total, "document")
+        if is_complete and count >= total:
+            text = f"The block {block} had nothing to judge, and kept {documents} unchecked: {cause}. {fix}"
+            warnings.append(text.replace("jobs.JOB.", f"jobs.{job}.").strip())
+        else:
+            notes.append(f"The block {block} kept {int(count):,} of {documents} unchecked: {cause}.")
+    report = Report()
+    if warnings:
+        report.note(f"Warnings of {job} about unchecked documents", *warnings, kind="warning")
+    if notes:
+        report.note(f"Unchecked documents in {job}", *notes)
+    if rows := _list_hits(counters):
+        report.table(HITS_TITLE + job, columns=["entry", "list", "documents"], rows=rows)
+    return report.figures
+
+
+def _list_hits(counters: Mapping[str, float]) -> list[list[Any]]:
+    """Return a row for each entry; those without a hit, which may be mistyped, come first."""
+    rows: list[list[Any]] = []
+    for name, count in sorted(counters.items()):
+        match name.split("/"):
+            case [_, kind, entry, "entry_hits"]:
+                rows.append([unquote(entry), kind, int(count)])
+    if all(row in rows for row in _PLACEHOLDERS):
+        rows = [row for row in rows if row not in _PLACEHOLDERS]
+    return sorted(rows, key=lambda row: row[2])
