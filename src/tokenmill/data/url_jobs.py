@@ -48,12 +48,14 @@ def run_compile(config: CompileUrlsConfig, task: Task) -> None:
     files = _choose_files(config, task)
     for kind, piece in files:
         lines = _read_file(kind, piece, config, task)
+        first = list(islice(lines, MAX_COUNTED + 1))
+        if not first:
+            _warn(task, f"The list {piece.name} has no entries.")
         if kind in HASHED:
-            first = list(islice(lines, MAX_COUNTED + 1))
             entries[kind].extend(map(name_hash, chain(first, lines)))
             short_lists.append((kind, first))
         else:
-            words[kind].update(lines)
+            words[kind].update(first, lines)
     hashes = {kind: np.unique(np.frombuffer(values, np.uint64)) for kind, values in entries.items()}
     with task.output(f"lists/{FILE_NAME}") as output:
         write_list(output, hashes, words, _choose_counted(short_lists))

@@ -66,11 +66,15 @@ def kind_of(name: str) -> tuple[str, str]:
 
     >>> kind_of("blacklists/adult/domains.gz"), kind_of("mine.txt"), kind_of("README")
     (('domains', 'adult'), ('domains', ''), ('', ''))
+    >>> kind_of("hard_words.txt")
+    ('hard_words', '')
     """
     folder, _, base = name.removesuffix(".gz").rpartition("/")
     category = folder.rpartition("/")[2]
     if base in (*HASHED, *WORDS):
         return base, category
+    if base.removesuffix(".txt") in WORDS:  # as domains, its words would never match
+        return base.removesuffix(".txt"), category
     return ("domains", category) if base.endswith(".txt") else ("", "")
 
 
