@@ -80,13 +80,15 @@ def read_entries(
     for number, line in enumerate(text_lines(url), 1):
         if kind == "domains" and _DOMAIN.fullmatch(line):  # nearly all of a list of millions
             yield line
-        elif clean_entry(line)[:1] not in ("", "#"):
-            try:
-                yield normalize_entry(kind, line, f"{url}, line {number}")
-            except ConfigError as error:
-                if on_invalid is None:
-                    raise
-                on_invalid(error)
+            continue
+        if clean_entry(line)[:1] in ("", "#"):
+            continue
+        try:
+            yield normalize_entry(kind, line, f"{url}, line {number}")
+        except ConfigError as error:
+            if on_invalid is None:
+                raise
+            on_invalid(error)
 
 
 def _normalize_domain(entry: str) -> str:
