@@ -187,8 +187,9 @@ def test_a_model_that_cannot_be_read_stops_before_any_output(
         model.write_bytes(b"" if harm == "empty" else b"\xff\xfd\0damaged")
     task = make_task("model", source=whole(tmp_path / "a.jsonl"))
     config = PipelineConfig(blocks=(MODELS[setting](str(model)),))
-    if setting == "url.domains_path" and harm in ("empty", "damaged"):
-        run(config, task)  # any text is a list of domains
+    if setting == "url.domains_path" and harm == "empty":
+        run(config, task)
+        assert task.counters.values["url/unjudged/no_entries"]
         return
     with pytest.raises((InputError, FormatError, ConfigError), match=model.name):
         run(config, task)

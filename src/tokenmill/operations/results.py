@@ -19,6 +19,7 @@ from tokenmill.html.units import counted, printable
 from tokenmill.operations.funnel import language_warnings
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.report_sections.consent import consent_figures
+from tokenmill.operations.report_sections.protection import HITS_TITLE
 from tokenmill.operations.sweep import print_sweep
 from tokenmill.operations.tables import (
     print_funnel,
@@ -39,7 +40,8 @@ _ALWAYS = (
     *_SCORES,
     "Quality buckets",
     "Agreement with ",
-    "Warnings of ",
+    "Warnings",
+    HITS_TITLE,
     "Options of ",
     "Held-out loss before",
 )
