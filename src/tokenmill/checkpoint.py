@@ -12,7 +12,6 @@ other reads them back. The index is published last, so a folder without one is n
 Tensors are named ``model.<parameter>`` and ``optimizer.<state>.<parameter>``; this module knows no model.
 """
 
-import contextlib
 import json
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -38,6 +37,7 @@ from tokenmill.checkpoint_index import (
 )
 from tokenmill.errors import FormatError, InputError, StorageError
 from tokenmill.executors.job import Piece
+from tokenmill.executors.quota.removal import CHECKPOINT_FILE, Remover
 from tokenmill.object_store.confinement import check_url
 
 __all__ = [
@@ -375,10 +375,10 @@ def open_pieces(pieces: Iterable[Piece]) -> Checkpoint:
 
 
 def remove(folder_url: str) -> None:
-    """Remove a checkpoint, index first, so that no reader sees a partial one."""
-    storage.remove(storage.join(folder_url, INDEX_NAME))
-    for info in storage.list_files(folder_url):
-        storage.remove(info.url)
-    if storage.is_local(folder_url):
-        with contextlib.suppress(OSError):  # already removed, or no longer empty
-            storage.local_path(folder_url).rmdir()
+    """Remove a checkpoint, index first, so that no reader sees a partial one.
+
+    Other files in its folder stay with a warning, and so does a checkpoint behind a link of its run.
+    """
+    remover = Remover(folder_url, CHECKPOINT_FILE)
+    if remover.is_inside() and remover.remove(INDEX_NAME):
+        remover.remove_tree()

@@ -47,13 +47,13 @@ def test_death_while_folding_loses_nothing(tmp_path: Path, monkeypatch: pytest.M
     commits = filled(tmp_path, PER_SEGMENT)
     left = [3]
 
-    def remove(url: str) -> None:
+    def remove(remover: object, path: str) -> None:
         if not left[0]:
             raise KeyboardInterrupt
         left[0] -= 1
-        Path(url).unlink()
+        Path(commits.url, path).unlink()
 
-    monkeypatch.setattr(module.storage, "remove", remove)
+    monkeypatch.setattr(module.Remover, "remove", remove)
     with pytest.raises(KeyboardInterrupt):
         commits.fold()
     monkeypatch.undo()

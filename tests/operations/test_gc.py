@@ -109,7 +109,7 @@ def test_records_of_a_long_training_stay_and_its_dumps_and_requests_go_at_its_en
     folder.ensure_plan()
     for path in (
         "events/stall-1.json",
-        "events/.a.partial",
+        "events/.a.json.abc.partial",
         "alerts/1/stall-1",
         "nodes/n1.json",
         "code/a.py",
@@ -118,7 +118,7 @@ def test_records_of_a_long_training_stay_and_its_dumps_and_requests_go_at_its_en
     late = {write(folder, path) for path in ("flight_recorder/a-s0r0/rank_0", "save-1.request")}
     for path in ("status/a-s0r0.json", "progress/skipped-000001-ab/index.json"):
         write(folder, path)
-    assert removed(run) == {"events/.a.partial"}
+    assert removed(run) == {"events/.a.json.abc.partial"}
     commit(folder, 0, "a-s0r0")
     assert folder.publish_manifest()
     assert removed(run) == late

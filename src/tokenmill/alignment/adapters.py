@@ -387,8 +387,7 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     write_weights(_merged(source, factors, rounded, saved), folder, state, alone(torch.device("cpu")))
     adopt_checkpoint(task, folder, "checkpoint")
     write_tokenizer(task, tokenizer)
-    for file in storage.list_files(grown_folder):
-        storage.remove(file.url)
+    checkpoint.remove(grown_folder)
     task.counters.add("merged_matrices", len(factors))
 
 

@@ -27,5 +27,8 @@ def write_metrics(path: str, run_dir: str, views: Sequence[JobView]) -> None:
         prometheus.write(path, storage.absolute(run_dir), views)
     except (OSError, TokenmillError) as error:
         raise ConfigError(
-            "the file for Prometheus cannot be written", where=path, got=str(error), fix="check --prometheus"
+            "the file for Prometheus cannot be written",
+            where=path,
+            got=str(error),
+            fix="name another file with --prometheus",
         ) from error

@@ -14,6 +14,7 @@ from tokenmill.cli.generate import ModelArgument
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.executors.inputs.weights_origin import find_origin, refuse_adapter
 from tokenmill.executors.job import Piece
+from tokenmill.executors.quota.removal import Remover
 from tokenmill.executors.run_state import folders_of
 from tokenmill.html.units import rough_duration
 from tokenmill.models.gguf.file import parts_of
@@ -25,6 +26,8 @@ if TYPE_CHECKING:  # --help works without the extras, so functions import what n
 
 __all__ = ["export"]
 
+_EXPORTED = r".+\.(safetensors|gguf|json|jinja|model)|README\.md"
+"""Pattern of the files of an export; a user may have put others into the folder meanwhile."""
 _FORMATS = ("folder", "adapter", "gguf")
 
 
@@ -68,8 +71,10 @@ def export(
             meter = None if output.quiet or output.json else ProgressMeter(_print_progress)
             done = _convert(options, source, model, parent, name, tokenizer, meter)
     except BaseException:  # or the same command would be refused
-        for written in [url] if is_file else [storage.join(url, each) for each in storage.list_names(url)]:
-            storage.remove(written)
+        if is_file:
+            storage.remove(url)
+        else:
+            Remover(url, _EXPORTED, is_state=True).remove_all(storage.list_names(url))
         raise
     num_bytes = sum(storage.list_files(storage.join(parent, each))[0].num_bytes for each in done.names)
     lines = [f"{source} -> {folder}: {kind}, {done.dtype}, {num_bytes / 1e6:,.1f} MB"]

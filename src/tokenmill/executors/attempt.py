@@ -38,6 +38,7 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.hardware import read_hardware
 from tokenmill.executors.quota.full import full_disk_error
 from tokenmill.executors.quota.release import mark_unread, release_unread
+from tokenmill.object_store.beneath import open_unless_link
 from tokenmill.telemetry import Counters, Report
 
 __all__ = ["TaskPosition", "attempt_name", "run_attempt", "shard_of"]
@@ -214,6 +215,11 @@ def _attempt_log(folder: JobFolder, shard: int, attempt: str, rank: int) -> typi
                 storage.write_atomic(url, buffer.getvalue().encode())
 
 
+class _LogFile(logging.FileHandler):
+    def _open(self) -> io.TextIOWrapper:
+        return open(self.baseFilename, "a", encoding="utf-8", opener=open_unless_link)
+
+
 def _file_handler(url: str) -> logging.FileHandler | None:
     """Handler that appends to a local file; None if there can be no such file."""
     if not storage.is_local(url):
@@ -221,10 +227,10 @@ def _file_handler(url: str) -> logging.FileHandler | None:
     path = url.removeprefix("file://")
     try:
         try:
-            return logging.FileHandler(path, encoding="utf-8")
+            return _LogFile(path)
         except FileNotFoundError:  # the first log of its folder
             storage.make_folders(os.path.dirname(path))
-            return logging.FileHandler(path, encoding="utf-8")
+            return _LogFile(path)
     except OSError as error:
         if error_class(error) != "disk":
             raise
@@ -267,7 +273,9 @@ class _DeviceInFirstLine(logging.Filter):
             stack.callback(handler.release)
             stream = handler.stream
             if isinstance(handler, logging.FileHandler):  # its own stream can only append
-                stream = stack.enter_context(open(handler.baseFilename, "r+", encoding="utf-8", newline=""))
+                stream = stack.enter_context(
+                    open(handler.baseFilename, "r+", encoding="utf-8", newline="", opener=open_unless_link)
+                )
             stream.seek(0)
             first, _, rest = stream.read().partition("\n")
             stream.seek(0)

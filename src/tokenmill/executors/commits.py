@@ -16,6 +16,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.quota.layout import PER_GROUP
+from tokenmill.executors.quota.removal import Remover
 from tokenmill.telemetry import Counters, Report
 
 __all__ = ["PER_SEGMENT", "Commits", "merge_commits"]
@@ -139,14 +140,17 @@ class Commits:
         """Fold one segment if its ``size`` shards are done; True if this call has done it."""
         loose, first = self._loose_shards(prefix), prefix * PER_SEGMENT
         url, is_new = self.segment_url(first), False
-        if loose and not storage.exists(url):
+        remover = Remover(self.url, r"\d+/\d+\.json")
+        if not loose or not remover.is_inside(f"{prefix:05d}"):
+            return False
+        if not storage.exists(url):
             if sorted(loose) != list(range(first, first + size)):
                 return False
             lines = [storage.dump_json(self._read_loose(shard)) for shard in range(first, first + size)]
             head = [storage.dump_json({"num_records": size})] if size < PER_SEGMENT else []
             is_new = storage.publish_once(url, b"".join(head + lines))
         for shard in loose:  # including files left by an interrupted fold
-            storage.remove(self.url_of(shard))
+            remover.remove(f"{prefix:05d}/{shard:05d}.json")
         return is_new
 
     def _loose_shards(self, prefix: int) -> list[int]:

@@ -12,12 +12,12 @@ import contextlib
 import logging
 import os
 import re
-import shutil
 from collections.abc import Iterator, Sequence
 
 from tokenmill import storage
-from tokenmill.executors.quota.layout import MAX_ENTRIES, subfolder_of
+from tokenmill.executors.quota.layout import MAX_ENTRIES, locate_job, subfolder_of
 from tokenmill.executors.quota.marks import released_ports
+from tokenmill.executors.quota.removal import Remover
 
 __all__ = ["pinned", "refresh_latest", "show_latest"]
 
@@ -48,7 +48,7 @@ def refresh_latest(run_url: str) -> set[str]:
     with _log_os_errors(latest):
         for name in os.listdir(latest) if storage.exists(latest) else ():
             if name not in complete:  # or hidden: left by a process that died
-                shutil.rmtree(os.path.join(latest, name))
+                _remove_links(os.path.join(latest, name))
     for name in complete:
         if _linked_folder(os.path.join(latest, name)) != current[name].rpartition("/")[2]:
             show_latest(current[name])
@@ -63,13 +63,15 @@ def show_latest(job_url: str) -> None:
         return
     if not storage.exists(storage.join(job_url, "manifest.json")):
         return
+    if not Remover(run_url).is_inside(f"latest/{name}"):
+        return
     job_path, latest = (str(storage.local_path(url)) for url in (job_url, storage.join(run_url, "latest")))
     folder, new = os.path.join(latest, name), os.path.join(latest, f".{name}.{os.urandom(6).hex()}")
     ports: dict[str, list[tuple[str, str]]] = {}
     released = released_ports(job_url)
     for output in storage.read_json(storage.join(job_url, "manifest.json"))["outputs"]:
         port, _, rest = output["name"].partition("/")
-        if port not in released:
+        if port not in released and not {"", ".."} & set(output["name"].split("/")):
             ports.setdefault(port, []).append((rest, output["path"]))
     with _log_os_errors(latest):
         storage.make_folders(new)
@@ -81,7 +83,7 @@ def show_latest(job_url: str) -> None:
             if _links(folder) != _links(new):
                 _replace(folder, new)
         finally:
-            shutil.rmtree(new, ignore_errors=True)
+            _remove_links(new)
 
 
 def hide_latest(job_url: str) -> None:
@@ -91,7 +93,14 @@ def hide_latest(job_url: str) -> None:
         folder = os.path.join(storage.local_path(run_url), "latest", job_folder.rpartition("-")[0])
         if _linked_folder(folder) == job_folder:
             with _log_os_errors(folder):
-                shutil.rmtree(folder)
+                _remove_links(folder)
+
+
+def _remove_links(folder: str) -> None:
+    """Remove a job's folder of links; files that a user has put into it stay."""
+    run, _, name = folder.rpartition("/latest/")
+    remover = Remover(run, rf"latest/[^/]+/{re.escape(_MARK)}")
+    remover.remove_tree(f"latest/{name}", with_links=True)
 
 
 def _current_folders(run_url: str) -> dict[str, str]:
@@ -99,7 +108,7 @@ def _current_folders(run_url: str) -> dict[str, str]:
     url = storage.join(run_url, "run.json")
     if not run_url or not storage.exists(url):
         return {}
-    return {row["name"]: storage.join(run_url, row["folder"]) for row in storage.read_json(url)["jobs"]}
+    return {row["name"]: locate_job(run_url, row["folder"]) for row in storage.read_json(url)["jobs"]}
 
 
 def _linked_folder(folder: str) -> str:
@@ -121,6 +130,13 @@ def _links(folder: str) -> dict[str, str]:
 
 def _replace(folder: str, new: str) -> None:
     """Replace a folder by a new one; a process that does so at the same time makes the same links."""
+    if _has_files(folder):  # a user's files keep their place
+        _remove_links(folder)
+        for name in sorted(os.listdir(new), key=lambda name: name == _MARK):
+            if os.path.lexists(os.path.join(folder, name)):
+                raise FileExistsError(f"move your own files out of {folder}/{name}")
+            os.rename(os.path.join(new, name), os.path.join(folder, name))
+        return
     if storage.exists(folder):
         os.rename(folder, f"{new}.old")
     try:
@@ -129,7 +145,11 @@ def _replace(folder: str, new: str) -> None:
         if not storage.exists(folder):
             raise
     finally:
-        shutil.rmtree(f"{new}.old", ignore_errors=True)
+        _remove_links(f"{new}.old")
+
+
+def _has_files(folder: str) -> bool:
+    return any(not os.path.islink(path) and os.path.isfile(path) for path in _files_below(folder, folder))
 
 
 def _link_port(path: str, job_path: str, outputs: Sequence[tuple[str, str]]) -> None:

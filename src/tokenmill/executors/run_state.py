@@ -30,6 +30,7 @@ from tokenmill.executors.launch import is_queued
 from tokenmill.executors.leases import is_running, machine_id
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.sweep import recorded_sweep
+from tokenmill.executors.quota.layout import locate_job
 from tokenmill.telemetry import Number
 from tokenmill.values import unknown
 
@@ -119,7 +120,7 @@ def folders_of(run_url: str, job: str = "") -> dict[str, JobFolder]:
     if job and job not in rows:
         raise unknown("job", job, rows, run_url)
     base = storage.absolute(run_url)
-    return {name: JobFolder(storage.join(base, rows[name])) for name in rows if name == (job or name)}
+    return {name: JobFolder(locate_job(base, rows[name])) for name in rows if name == (job or name)}
 
 
 def diverged_jobs(run_url: str) -> set[str]:

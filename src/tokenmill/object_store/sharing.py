@@ -32,7 +32,7 @@ def share(folder: str) -> None:
         return
     with contextlib.suppress(OSError):  # only its owner may, and not on every file system
         os.chmod(folder, stat.S_IMODE(mode) | stat.S_ISGID)
-    os.close(os.open(os.path.join(folder, _MARK), os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o666))
+    os.close(os.open(os.path.join(folder, _MARK), os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, 0o666))
 
 
 def _is_shared(folder: str) -> bool:

@@ -18,10 +18,13 @@ Then the records and logs of larger jobs are folded; see ``executors.quota.foldi
 Files of a live launch, and files that a commit record or manifest refers to, are never removed. A launch
 that seems dead may still have a process on a lost node, whose commit would then refer to missing files; so a
 file is removed only if another attempt has done its shard, or its own attempt has ended. Uploads without a
-known attempt are aborted after a day.
+known attempt are aborted after a day. Foreign files, and those behind links, stay and are reported; see
+``executors.quota.removal``.
 """
 
 import logging
+import os
+import re
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -34,6 +37,7 @@ from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.quota.marks import was_restored
 from tokenmill.executors.quota.release import references_of
+from tokenmill.executors.quota.removal import CHECKPOINT_FILE, FOREIGN, JOB_FILE, Remover
 from tokenmill.executors.run_state import driver_of, folders_of
 from tokenmill.operations.idle import live_launches
 
@@ -46,6 +50,7 @@ _PROGRESS = (_CHECKPOINTS, "progress/scored/", "progress/written/")
 """Path prefixes of checkpoints and partial results; the rest of ``progress/`` may be needed to resume."""
 _RUN_RECORDS = ("alerts", "events", "nodes")
 """Folders of a run in which a dead writer may have left a partial file."""
+_OF_SHARD = re.compile(r"\d{5}\.")
 _OLD_UPLOAD_SECONDS = 86_400.0
 _MIN_FOLDED = 16
 """Shards, or records of attempts, from which a job's files are folded."""
@@ -73,6 +78,9 @@ class _Ledger:
 
     named: set[str] = field(default_factory=set)
     """Paths below the folder that a commit record or the manifest refers to."""
+    named_stems: set[str] = field(default_factory=set)
+    """The same paths without their last extension."""
+    launches: set[str] = field(default_factory=set)
     done: set[int] = field(default_factory=set)
     attempts: dict[str, list[dict[str, Any]]] = field(default_factory=dict)
     """Records by attempt; a gang has one for each rank."""
@@ -107,9 +115,10 @@ def gc(run_url: str, executor: Executor, *, dry_run: bool = False) -> list[Orpha
         own = [info for info in storage.list_partials(base) if info.url.rsplit("/", 1)[0] == base]
         own += [info for name in _RUN_RECORDS for info in storage.list_partials(storage.join(base, name))]
         orphans += _orphans("", "partial", own)
+    removers = {name: _make_remover(folder) for name, folder in folders.items()}
+    removers[""] = Remover(storage.absolute(run_url))
+    orphans = [orphan for orphan in orphans if _remove(orphan, removers[orphan.job], dry_run=dry_run)]
     if not dry_run:
-        for orphan in orphans:
-            _remove(orphan)
         for name in sorted(large):
             _fold(folders[name], live)
     return orphans
@@ -120,17 +129,36 @@ def _is_large(folder: JobFolder) -> bool:
 
 
 def _fold(folder: JobFolder, live: set[str]) -> None:
-    if not set(folder.launch_order()) & live:
+    if not set(folder.launch_order()) & live and Remover(folder.url).is_inside():
         folder.upgrade()
         is_complete = storage.exists(folder.at("manifest.json"))
         folder.folding.fold(folder.num_shards() or 0, is_complete=is_complete, has_ended=True)
 
 
-def _remove(orphan: Orphan) -> None:
-    if orphan.upload is not None:
+def _make_remover(folder: JobFolder) -> Remover:
+    """Return a job's remover. A custom entry's committed checkpoint shows the names of its files."""
+    manifest = folder.manifest() if storage.list_names(folder.at("progress")) else None
+    paths = [output["path"] for output in manifest["outputs"]] if manifest else []
+    names = {path.split("/", 2)[-1] for path in paths if path.startswith(_CHECKPOINTS)}
+    custom = [
+        rf"{_CHECKPOINTS}\d+/{re.escape(name)}" for name in names if not re.fullmatch(CHECKPOINT_FILE, name)
+    ]
+    return Remover(folder.url, "|".join([JOB_FILE, *custom]))
+
+
+def _remove(orphan: Orphan, remover: Remover, *, dry_run: bool) -> bool:
+    """Remove an orphan of a job's folder or of the run's; return False if it must stay."""
+    if orphan.upload is None:
+        return remover.remove(_path_below(remover.url, orphan.url), dry_run=dry_run)
+    if not dry_run:
         storage.abort_upload(orphan.upload)
-    else:
-        storage.remove(orphan.url)
+    return True
+
+
+def _path_below(folder_url: str, url: str) -> str:
+    if not url.startswith(folder_url) and storage.is_local(url):  # a listing resolves the .. of `gc ../run`
+        folder_url = os.path.normpath(folder_url)
+    return url.removeprefix(folder_url).lstrip("/")
 
 
 def totals(orphans: Iterable[Orphan]) -> dict[str, tuple[int, int]]:
@@ -175,13 +203,31 @@ def find_orphans(
     }
     orphans: list[Orphan] = []
     for info in infos:
-        path = info.url.removeprefix(folder.url).lstrip("/")
+        path = _path_below(folder.url, info.url)
         parts = path.split("/")
-        if path not in ledger.named and len(parts) > 1 and parts[0] in rules and rules[parts[0]](parts):
+        if path in ledger.named:
+            continue
+        if parts[0] == "data" and not _is_of_an_attempt(path, ledger):
+            Remover(folder.url).leave(path, FOREIGN)
+        elif len(parts) > 1 and parts[0] in rules and rules[parts[0]](parts):
             orphans += _orphans(job, parts[0], [info])
         elif len(parts) == 1 and path.endswith(".request") and ledger.is_complete:
             orphans += _orphans(job, "request", [info])
     return orphans
+
+
+def _is_of_an_attempt(path: str, ledger: _Ledger) -> bool:
+    """Return whether an attempt of this job can have left a file that no record names."""
+    if path in ledger.named_stems or _without_extension(path) in ledger.named:
+        return False  # a user's copy of an output, as from zstd -d or with .bak
+    name = path.rpartition("/")[2]
+    attempt = _attempt_of(name)
+    is_recorded = attempt in ledger.attempts or _launch_of(attempt) in ledger.launches
+    return is_recorded or bool(_OF_SHARD.match(name))  # a crash may have lost the records
+
+
+def _without_extension(path: str) -> str:
+    return os.path.splitext(path)[0]
 
 
 def _are_checkpoints_readable(job: str, folder: JobFolder, infos: Iterable[storage.FileInfo]) -> bool:
@@ -193,7 +239,7 @@ def _are_checkpoints_readable(job: str, folder: JobFolder, infos: Iterable[stora
             if url.startswith(prefix):
                 storage.list_names(url)  # the search for files passes over a folder that it cannot list
         for info in infos:
-            if info.url.startswith(prefix) and info.num_bytes:
+            if _path_below(folder.url, info.url).startswith(_CHECKPOINTS) and info.num_bytes:
                 storage.read_range(info.url, 0, 1)
     except (TokenmillError, OSError) as error:
         _log.warning("job %s: its checkpoints stay, since one is unreadable: %s", job, error)
@@ -234,6 +280,8 @@ def _read(folder: JobFolder) -> _Ledger:
             ledger.named |= {output["path"].removeprefix(f"../{own}/") for output in references}
     for record in folder.attempts():
         ledger.attempts.setdefault(record["attempt"], []).append(record)
+    ledger.named_stems = set(map(_without_extension, ledger.named))
+    ledger.launches = set(folder.launch_order())
     return ledger
 
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, get_args
 
 from tokenmill import storage
+from tokenmill.errors import IdentityError
 from tokenmill.executors.events import EventKind, count_events
 from tokenmill.operations.goodput import TrainingView
 from tokenmill.operations.watch import JobView
@@ -21,6 +22,8 @@ from tokenmill.operations.watch import JobView
 __all__ = ["write"]
 
 _STATES = ("waiting", "planned", "running", "complete", "failed", "cancelled", "stopped")
+_LINE_STARTS = (b"# HELP tokenmill_", b"# TYPE tokenmill_", b"tokenmill_")
+_MAX_LINE_BYTES = 1 << 16
 Labels = Mapping[str, str]
 Sample = tuple[Labels, float]
 
@@ -185,9 +188,26 @@ def render(
 
 
 def write(url: str, run_url: str, views: Sequence[JobView]) -> None:
-    """Replace a file by the metrics of a run."""
+    """Replace a file by the metrics of a run.
+
+    Raises:
+        IdentityError: the file holds something else; its path may come from a run's saved options.
+    """
+    if not _is_replaceable(url):
+        raise IdentityError("it holds no metrics of tokenmill, and is left as it is")
     text = render(run_url, views, storage.requests(), events=count_events(run_url))
     storage.write_atomic(url, text.encode(), durable=False)
+
+
+def _is_replaceable(url: str) -> bool:
+    """Return whether a file is missing, is empty as from ``mktemp``, or has only our metrics."""
+    if not storage.exists(url):
+        return True
+    if storage.is_local(url) and not storage.local_path(url).is_file():  # a device or a pipe
+        return False
+    with storage.open_input(url) as file:
+        lines = iter(lambda: file.readline(_MAX_LINE_BYTES), b"")
+        return all(line.startswith(_LINE_STARTS) or line.isspace() for line in lines)
 
 
 def _family(name: str, kind: str, help_text: str, samples: Sequence[tuple[Labels, float]]) -> list[str]:

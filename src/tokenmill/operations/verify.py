@@ -31,9 +31,10 @@ from tokenmill.executors.commits import merge_commits
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import JobFolder, input_files
 from tokenmill.executors.plan import InputFile
-from tokenmill.executors.quota.layout import is_reference
+from tokenmill.executors.quota.layout import PER_GROUP, group_name, is_reference
 from tokenmill.executors.quota.marks import released_ports, was_restored
 from tokenmill.executors.quota.release import references_of
+from tokenmill.executors.quota.removal import RECORDED_OUTPUT, Remover
 from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.sources import Source, digest_of
 from tokenmill.operations.idle import refuse_live
@@ -279,12 +280,15 @@ def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[
     Raises:
         IdentityError: something may still work on the run.
         SubmissionError: the scheduler does not answer.
+        StorageError: the records of a job are behind a link.
     """
     folders = folders_of(run_url)
     refuse_live(run_url, folders.values(), executor)
     damages = [damage for damage in damages if not damage.is_unreadable]
     damaged = {damage.job for damage in damages}
     downstream = _downstream(folders, damaged)
+    for name in damaged | downstream:
+        _refuse_linked_records(folders[name], [damage for damage in damages if damage.job == name])
     for name in reversed(list(folders)):
         if name in downstream or name in damaged:
             folders[name].withdraw(_MANIFEST)
@@ -314,6 +318,24 @@ def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[
     return messages
 
 
+def _refuse_linked_records(folder: JobFolder, damages: Sequence[Damage]) -> None:
+    """Raise before anything is withdrawn, if records would be removed or replaced behind a link."""
+    remover = Remover(folder.url)
+    remover.check_inside("withdrawn")
+    for damage in damages:
+        if _is_own_progress(folder, damage):  # if it stayed, the entry would resume from it
+            remover.check_inside(damage.file.rpartition("/")[0])
+    for group in {damage.shard // PER_GROUP for damage in damages if damage.shard is not None}:
+        remover.check_inside(f"done/{group_name(group)}")
+        remover.check_inside(f"withdrawn/done/{group_name(group)}")
+
+
+def _is_own_progress(folder: JobFolder, damage: Damage) -> bool:
+    """Return whether a changed file is one that an entry has saved without an index of checksums."""
+    index = folder.at(damage.file.rpartition("/")[0], "index.json")
+    return damage.is_changed and damage.file.startswith("progress/") and not storage.exists(index)
+
+
 def _downstream(folders: Mapping[str, JobFolder], damaged: set[str]) -> set[str]:
     """Jobs that read, directly or not, what damaged jobs write; ``folders`` are in topological order."""
     ids = {folder.url.rsplit("/", 1)[-1]: name for name, folder in folders.items()}
@@ -334,4 +356,4 @@ def _discard(folder: JobFolder, damage: Damage) -> None:
         # A training takes a missing file for one that is away, and waits for the user's word. This is it.
         allow_skips(folder.url, [int(checkpoint[1])])
     elif damage.is_changed and not is_reference(damage.file):
-        storage.remove(folder.at(damage.file))
+        Remover(folder.url, RECORDED_OUTPUT).remove(damage.file)

@@ -177,7 +177,7 @@ def test_leftovers_are_not_shown(text_folder: Path, tmp_path: Path) -> None:
     run = tmp_path / "run"
     run_recipe(first(text_folder), str(run), LocalExecutor())
     folder = folders_of(str(run))["upper"]
-    left = Path(folder.at("data/lines/00001.dead.jsonl"))
+    left = Path(folder.at("data/lines/00001.dead-1.jsonl"))
     left.write_text("half a li")
     for path in (run / "latest/upper").iterdir():
         path.unlink()

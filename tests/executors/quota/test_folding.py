@@ -20,6 +20,7 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Sharding
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.quota.layout import MAX_ENTRIES, output_subfolder
+from tokenmill.executors.quota.removal import Remover
 from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.stop import Stop
 from tokenmill.executors.worker import work
@@ -128,14 +129,14 @@ def test_death_while_folding_loses_and_doubles_nothing(
 ) -> None:
     folder = by_hand(tmp_path)
     before, tracker = folder.attempts(), UsageTracker(folder)
-    counted, left, remove = tracker.poll().attempts, iter(range(removals)), storage.remove
+    counted, left, remove = tracker.poll().attempts, iter(range(removals)), Remover.remove
 
-    def dying(url: str) -> None:
-        if "/leases/" not in url and next(left, None) is None:
+    def dying(remover: Remover, path: str, *, dry_run: bool = False) -> bool:
+        if not dry_run and "leases/" not in path and next(left, None) is None:
             raise KeyboardInterrupt
-        remove(url)
+        return remove(remover, path, dry_run=dry_run)
 
-    monkeypatch.setattr(storage, "remove", dying)
+    monkeypatch.setattr(Remover, "remove", dying)
     with pytest.raises(KeyboardInterrupt):
         folder.folding.fold(3000, is_complete=False, has_ended=False)
     monkeypatch.undo()

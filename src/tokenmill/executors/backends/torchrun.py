@@ -24,6 +24,7 @@ from tokenmill.executors.backends.gpus import visible_gpus, warn_of_shortage
 from tokenmill.executors.gangs.roll_call import START_SECONDS
 from tokenmill.executors.launch import BlockingExecutor, Launch, record_intent
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.quota.removal import Remover
 from tokenmill.executors.stop import Stop
 from tokenmill.executors.worker import (
     EXIT_DONE,
@@ -145,9 +146,8 @@ def _order_url(run_url: str, session: str, number: int) -> str:
 def _open_session(run_url: str, world_size: int) -> str:
     """Wait for the hello of every rank; returns the session's name."""
     folder = storage.join(run_url, _FOLDER)
-    for name in storage.list_names(folder):
-        if name.startswith("hello-"):  # live ranks write theirs again
-            storage.remove(storage.join(folder, name))
+    old = [f"{_FOLDER}/{name}" for name in storage.list_names(folder) if name.startswith("hello-")]
+    Remover(run_url, rf"{_FOLDER}/hello-\d+-\w+\.json").remove_all(old)  # live ranks write theirs again
     deadline = time.monotonic() + START_SECONDS
     while True:
         hellos = [name.split("-") for name in storage.list_names(folder) if name.startswith("hello-")]

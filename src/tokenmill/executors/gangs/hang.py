@@ -28,6 +28,7 @@ from tokenmill.errors import HangError, TokenmillError
 from tokenmill.executors.gangs.flight_recorder import request_flight_record
 from tokenmill.executors.gangs.pace import TimedActivity
 from tokenmill.executors.job import Task
+from tokenmill.object_store.beneath import open_unless_link
 
 __all__ = ["watch_for_hang"]
 
@@ -54,7 +55,7 @@ def watch_for_hang(
         stacks: file for faulthandler's dumps; None: standard error.
     """
     over = threading.Event()
-    with stacks.open("a") if stacks else contextlib.nullcontext(2) as file:
+    with open(stacks, "ab", opener=open_unless_link) if stacks else contextlib.nullcontext(2) as file:
         watch = _Watchdog(task, end, over, file if isinstance(file, int) else file.fileno())
         thread = threading.Thread(target=watch.run, name="hang-watch", daemon=True)
         thread.start()

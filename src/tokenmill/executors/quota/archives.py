@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
+from tokenmill.executors.quota.removal import Remover
 
 __all__ = ["TASKS", "Archives", "members", "read_file", "read_present"]
 
@@ -51,9 +52,14 @@ class Archives:
         Raises:
             StorageError: an archive could not be written; its files are untouched.
         """
+        remover = Remover(self._url)
+        if not remover.is_inside(f"{_FOLDER}/{key}"):
+            return 0
         batch: list[tuple[str, bytes]] = []
         num_files = num_bytes = 0
         for path, data in files:
+            if not remover.remove(path, dry_run=True):  # a link may lead to a private file
+                continue
             batch.append((path, data))
             num_files, num_bytes = num_files + 1, num_bytes + len(data)
             if num_bytes >= _MAX_BYTES:
@@ -70,8 +76,7 @@ class Archives:
                 archive.writestr(path, data)
         name = f"{len(self.urls(key)):04d}-{os.urandom(4).hex()}{_ENDING}"
         storage.write_atomic(storage.join(self._url, _FOLDER, key, name), buffer.getvalue())
-        for path, _ in files:
-            storage.remove(storage.join(self._url, path))
+        Remover(self._url).remove_all(path for path, _ in files)
 
     def find(self, key: str, path: str) -> str:
         """URL of a file, single or as ``ARCHIVE.zip/PATH``; the single one's if there is neither."""

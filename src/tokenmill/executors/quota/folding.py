@@ -20,6 +20,7 @@ from tokenmill.executors.commits import Commits
 from tokenmill.executors.quota.archives import TASKS, Archives, members, read_present
 from tokenmill.executors.quota.attempts import AttemptFiles
 from tokenmill.executors.quota.layout import PER_GROUP, FileLayout, number_of
+from tokenmill.executors.quota.removal import Remover
 
 __all__ = ["Folding", "folded_heartbeats", "folds_early", "remove_leases"]
 
@@ -78,9 +79,11 @@ class Folding:
         return self._attempts.fold(group, done, has_ended=has_ended)
 
     def _fold_tasks(self) -> int:
-        for path in self._of_launches("leases"):
-            storage.remove(storage.join(self._url, path))
-        outputs = [path for path in self._of_launches("submissions") if path.endswith(".out")]
+        Remover(self._url).remove_all(self._of_launches("leases"))
+        outputs = []
+        for launch in storage.list_names(storage.join(self._url, "submissions")):
+            names = storage.list_names(storage.join(self._url, "submissions", launch))
+            outputs += [f"submissions/{launch}/{name}" for name in names if name.endswith(".out")]
         files = read_present(self._url, [*self._of_launches("heartbeats"), *outputs])
         return Archives(self._url).fold(TASKS, files)
 
@@ -93,9 +96,8 @@ def remove_leases(layout: FileLayout, group: int, shards: Set[int]) -> None:
     """Remove the leases of some shards of one thousand, in all launches."""
     launches = storage.list_names(storage.join(layout.url, "leases"))
     for launch in (name for name in launches if "." not in name):  # the others are not of shards
-        for path in layout.paths(f"leases/{launch}", group):
-            if number_of(path) in shards:
-                storage.remove(storage.join(layout.url, path))
+        paths = layout.paths(f"leases/{launch}", group)
+        Remover(layout.url).remove_all(path for path in paths if number_of(path) in shards)
 
 
 def folded_heartbeats(job_url: str, known: set[str]) -> Iterator[tuple[str, dict[str, Any]]]:

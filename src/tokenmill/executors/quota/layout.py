@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable
 
 from tokenmill import storage
+from tokenmill.errors import FormatError
 
 __all__ = [
     "MAX_ENTRIES",
@@ -35,6 +36,25 @@ _FLAT_RANKS = 64
 _SUBFOLDER = re.compile(r"(/\d{5,})?(/\d{5,}-\d+)?$")
 _IN_JOB = re.compile(r".*/jobs/([\w-]+-[0-9a-f]{10}/.+)")
 _UP = "../"
+JOB_FOLDER = r"jobs/[^/]+-[0-9a-f]{10}"
+"""Pattern of the path of a job's folder in its run."""
+
+
+def locate_job(run_url: str, folder: str) -> str:
+    """Return the URL of a job's folder, given its path in ``run.json``.
+
+    Raises:
+        FormatError: the path leads elsewhere, where commands would then write and remove files.
+    """
+    if not re.fullmatch(JOB_FOLDER, folder):
+        raise FormatError(
+            "the run names a job's folder that is not in the run",
+            where=storage.join(run_url, "run.json"),
+            expected="jobs/NAME-IDENTITY",
+            got=folder,
+            fix="correct the path in that file",
+        )
+    return storage.join(run_url, folder)
 
 
 def group_name(group: int) -> str:
@@ -79,13 +99,19 @@ class FileLayout:
         found = []
         for name in storage.list_names(storage.join(self.url, folder)):
             if "." in name:
-                found.append(f"{folder}/{name}")
+                found += [f"{folder}/{name}"] if _is_numbered(name) else []
             elif group is None or not name.isdigit():
                 found += self._inside(f"{folder}/{name}")
         return found if group is None else [path for path in found if number_of(path) // PER_GROUP == group]
 
     def _inside(self, folder: str) -> list[str]:
-        return [f"{folder}/{name}" for name in storage.list_names(storage.join(self.url, folder))]
+        names = storage.list_names(storage.join(self.url, folder))
+        return [f"{folder}/{name}" for name in names if _is_numbered(name)]
+
+
+def _is_numbered(name: str) -> bool:
+    """Return whether a file is of a shard or a task; a user may have put others beside those."""
+    return name.partition(".")[0].isdecimal()
 
 
 def output_subfolder(shard: int, num_shards: int, number: int) -> str:

@@ -4,6 +4,7 @@ import shlex
 
 from tokenmill import storage
 from tokenmill.errors import InputError
+from tokenmill.executors.quota.removal import Remover
 
 __all__ = [
     "FOLDER",
@@ -37,8 +38,8 @@ def was_restored(job_url: str) -> bool:
 
 def end_restoring(job_url: str) -> None:
     """Remove the commits that ``restore`` has kept, so that they never count again."""
-    for name in storage.list_names(storage.join(job_url, RESTORING)):
-        storage.remove(storage.join(job_url, RESTORING, name))
+    paths = [f"{RESTORING}/{name}" for name in storage.list_names(storage.join(job_url, RESTORING))]
+    Remover(job_url, rf"{RESTORING}/([0-9a-f]{{8}}\.jsonl|.+\.port)", is_state=True).remove_all(paths)
 
 
 def refuse_released(job_url: str, port: str, where: str, *, is_same_run: bool = False) -> None:

@@ -20,8 +20,9 @@ from tokenmill.executors.failures import error_class
 from tokenmill.executors.job import Job
 from tokenmill.executors.latest import show_latest
 from tokenmill.executors.quota.intermediates import releases
-from tokenmill.executors.quota.layout import is_reference, resolve
-from tokenmill.executors.quota.marks import mark_url, released_ports
+from tokenmill.executors.quota.layout import is_reference, locate_job, resolve
+from tokenmill.executors.quota.marks import FOLDER, mark_url, released_ports
+from tokenmill.executors.quota.removal import RECORDED_OUTPUT, Remover
 
 __all__ = [
     "ReleasedPort",
@@ -98,7 +99,7 @@ def _recorded(run_url: str) -> tuple[list[Job], dict[str, str]]:
     run = storage.read_json(url)
     keys = ("name", "entry", "inputs", "after", "release", "keep")
     jobs = [Job(**{key: job[key] for key in keys if key in job}) for job in run["recipe"]["jobs"]]
-    return jobs, {row["name"]: storage.join(run_url, row["folder"]) for row in run["jobs"]}
+    return jobs, {row["name"]: locate_job(run_url, row["folder"]) for row in run["jobs"]}
 
 
 def _release(
@@ -121,11 +122,15 @@ def _release(
         own = _own_files(outputs or (), port)
         if is_early and port in released_ports(url):  # count only what is left
             own = [output for output in own if storage.exists(resolve(url, output["path"]))]
+        remover = Remover(url, RECORDED_OUTPUT)
+        removable = [output for output in own if remover.remove(output["path"], dry_run=True)]
+        if (own and not removable) or not remover.is_inside(FOLDER):
+            continue  # without a mark the port can still be read
         if not dry_run:
-            _remove(url, port, own)
-        gone[url, port] = is_complete
-        num_bytes = sum(output["bytes"] for output in own)
-        yield ReleasedPort(job=name, port=port, num_files=len(own), num_bytes=num_bytes)
+            _remove(url, port, removable)
+        gone[url, port] = is_complete and len(removable) == len(own)
+        num_bytes = sum(output["bytes"] for output in removable)
+        yield ReleasedPort(job=name, port=port, num_files=len(removable), num_bytes=num_bytes)
     for (url, port), is_whole in () if dry_run else gone.items():
         _mark(url, port, is_whole=is_whole)
 
@@ -150,8 +155,7 @@ def _remove(job_url: str, port: str, outputs: Sequence[Output]) -> None:
     except StorageError as error:
         if error_class(error) != "disk":
             raise
-    for output in outputs:
-        storage.remove(resolve(job_url, output["path"]))
+    Remover(job_url, RECORDED_OUTPUT).remove_all(output["path"] for output in outputs)
 
 
 def _mark(job_url: str, port: str, *, is_whole: bool) -> None:

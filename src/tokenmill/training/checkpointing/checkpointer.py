@@ -29,6 +29,7 @@ from tokenmill.checkpoint_index import (
 )
 from tokenmill.errors import FormatError, IdentityError, StorageError
 from tokenmill.executors.job import Task
+from tokenmill.executors.quota.removal import Remover
 from tokenmill.models.layers.named import layer_code
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group, barrier, broadcast
@@ -283,10 +284,15 @@ class Checkpointer:
                     checkpoint.remove(self.folder(other))
         self._has_saved = True
         if step in self._abandoned:
-            checkpoint.remove(self.folder(step))
+            self._drop_abandoned(step)
         elif has_index(self.folder(step)):
             kept = set_aside(self._url, step)
             self._log.warning("step %d has a checkpoint of another attempt, which is kept in %s", step, kept)
+
+    def _drop_abandoned(self, step: int) -> None:
+        checkpoint.remove(self.folder(step))
+        if has_index(self.folder(step)):  # it is behind a link, and no restart may continue from it
+            set_aside(self._url, step)
 
     def _write(
         self,
@@ -307,7 +313,7 @@ class Checkpointer:
             record_newest(self._url, state.step)  # this also makes the name of the step's folder durable
             for step in self._abandoned:
                 if step != state.step:
-                    checkpoint.remove(self.folder(step))
+                    self._drop_abandoned(step)
         self._abandoned = []
         self._last_step = state.step
         self._prune()
@@ -344,9 +350,10 @@ class Checkpointer:
         new = [storage.dump_json(line) for line in lines if line["step"] > self._last_step]
         storage.write_atomic(storage.join(self._url, "metrics", f"{step:06d}.jsonl"), b"".join(new))
         # Later files than these are a successor's, if this rank was cut off during the save.
+        remover = Remover(storage.join(self._url, "metrics"), r"\d+\.jsonl", is_state=True)
         for other, url in self._stale_metrics.items():
             if other != step:
-                storage.remove(url)
+                remover.remove(url.rpartition("/")[2])
         self._stale_metrics = {}
 
 

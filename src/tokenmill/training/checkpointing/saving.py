@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box
 from tokenmill.errors import StorageError
+from tokenmill.executors.quota.removal import CHECKPOINT_FILE, Remover
 from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement
@@ -192,9 +193,8 @@ class ShardMarkers:
             time.sleep(pause)
             pause = min(1.0, 1.5 * pause)
         entries = [dict(storage.read_json(self._url(rank))) for rank in range(self._world_size)]
-        for name in storage.list_names(self._folder):
-            if name.startswith("written-"):
-                storage.remove(storage.join(self._folder, name))
+        markers = [name for name in storage.list_names(self._folder) if name.startswith("written-")]
+        Remover(self._folder, CHECKPOINT_FILE, is_state=True).remove_all(markers)
         return entries
 
     def _missing(self) -> list[int]:

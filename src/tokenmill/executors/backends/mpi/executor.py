@@ -36,6 +36,7 @@ from tokenmill.executors.backends.mpi.start import (
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.worker import VISIBLE_GPUS, allocated_tasks, variables
+from tokenmill.object_store.beneath import open_unless_link
 
 __all__ = ["MpiExecutor"]
 
@@ -93,7 +94,7 @@ class MpiExecutor:
             output = None
             if storage.is_local(launch.url):
                 path = storage.local_path(storage.join(launch.url, "mpiexec.out"))
-                output = stack.enter_context(path.open("ab"))
+                output = stack.enter_context(open(path, "ab", opener=open_unless_link))
             process = subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL if self.starter.library == "Open MPI" else subprocess.PIPE,

@@ -1,0 +1,208 @@
+"""Whatever is planted in a run, no command removes or overwrites a file that is not the run's own."""
+
+import contextlib
+import json
+import os
+import random
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+from repair_jobs import make_chain
+from typer.testing import CliRunner
+
+from tokenmill.cli import app
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.events import count_events
+from tokenmill.executors.quota.removal import Remover
+from tokenmill.operations import gc
+from tokenmill.training.checkpointing.saving import prune
+
+FOREIGN_NAMES = ["notes.txt", "thesis/one.tex", "backup.20240101-120000.tar", "my.request", ".draft.partial"]
+OWN_NAMES = [
+    "00000.0badcafe-abcdef.jsonl",
+    "00000.json",
+    "index.json",
+    "manifest.json",
+    "lines.json",
+    "rank_0",
+]
+"""Outside the run, files of these names must stay too: they may be another run's."""
+NEW_FOLDERS = ["data/x", "leases/x", "heartbeats/x", "exchange/x", "flight_recorder/x", "submissions/x"]
+NEW_FOLDERS += ["progress/step-000000", "folded", "released", "withdrawn", "logs/x", "../../latest/x"]
+
+
+def write(path, text="mine"):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return path
+
+
+def mill(*words):
+    return CliRunner().invoke(app, [str(word) for word in words])
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    monkeypatch.setattr(gc, "_MIN_FOLDED", 1)
+    monkeypatch.setattr(os, "fsync", lambda descriptor: None)
+    write(tmp_path / "input/a.jsonl", "".join(f'{{"text": "line {number}"}}\n' for number in range(30)))
+    run_recipe(make_chain(tmp_path / "input", tmp_path / "none"), str(tmp_path / "run"), LocalExecutor())
+    write(tmp_path / "run/placement.json", '{"executor": "local"}')
+    record = json.loads((tmp_path / "run/run.json").read_text())
+    for each in record["recipe"]["jobs"][:2]:
+        each["release"] = ["lines"]  # for gc --release
+    write(tmp_path / "run/run.json", json.dumps(record))
+    for step in (5, 6):
+        write(job(tmp_path / "run", "grow") / f"progress/step-{step:06d}/index.json", "{}")
+    return tmp_path / "run"
+
+
+def job(run, name):
+    return next(run.glob(f"jobs/{name}-*"))
+
+
+def move_and_link(folder, target):
+    target.parent.mkdir(exist_ok=True)
+    folder.rename(target)
+    folder.symlink_to(target)
+
+
+def read_files(folder):
+    paths = [Path(above, name) for above, _, names in os.walk(folder) for name in names]
+    return {path: path.read_bytes() for path in paths if not path.is_symlink()}
+
+
+def plant(rng, run, outside):
+    """Plant a link, or a path in a record, that leads to a new folder outside the run."""
+    own = job(run, rng.choice(["mark", "again", "grow"]))
+    kind = rng.choice(["moved", "moved", "link", "link", "file link", "record", "record", "job"])
+    if kind == "moved":
+        folders = sorted(Path(above) for above, _, _ in os.walk(run))[1:]
+        move_and_link(rng.choice(folders), outside)
+    for name in FOREIGN_NAMES if kind == "moved" else FOREIGN_NAMES + OWN_NAMES:
+        write(outside / name)
+    if kind == "link":
+        link = own / rng.choice(NEW_FOLDERS)
+        with contextlib.suppress(FileExistsError):
+            link.parent.mkdir(exist_ok=True)
+            link.symlink_to(outside)
+    elif kind == "file link":
+        link = rng.choice([run / "report.html", own / "logs/00000.a-1.log", own / "cancelled.json"])
+        link.unlink(missing_ok=True)
+        link.symlink_to(outside / "notes.txt")
+    elif kind == "record":
+        victim = outside / rng.choice(["notes.txt", OWN_NAMES[0]])
+        up = os.path.relpath(victim, own)
+        path = rng.choice([up, f"data/../{up}", f"./{up}", str(victim), "notes.txt"])
+        for record in (own / "manifest.json", own / "done/00000/00000.json"):
+            value = json.loads(record.read_text())
+            value["outputs"][0]["path"] = path
+            record.write_text(json.dumps(value))
+    elif kind == "job" and rng.random() < 0.5:  # no command gets far after this
+        other = shutil.copytree(own, outside / "jobs" / own.name, symlinks=True)
+        text = (run / "run.json").read_text()
+        write(run / "run.json", text.replace(f'"jobs/{own.name}"', f'"{os.path.relpath(other, run)}"'))
+
+
+@pytest.mark.slow_except(*map(str, range(12)))
+@pytest.mark.parametrize("seed", range(150))
+def test_no_command_touches_what_is_not_the_runs_own(run, tmp_path, seed):
+    rng = random.Random(seed)
+    outside = tmp_path / "outside"
+    rng.choice(sorted(run.glob("jobs/*/data/*/*"))).write_text("damaged")
+    write(run / "telling.json", json.dumps({"prometheus": str(write(outside / "metrics.prom"))}))
+    for number in range(4):
+        plant(rng, run, outside / str(number))
+    folders = sorted(Path(above) for above, _, _ in os.walk(run))
+    inside = [write(folder / rng.choice(FOREIGN_NAMES)) for folder in folders if rng.random() < 0.3]
+    before = read_files(outside)
+    commands = [["gc"], ["gc", "--release"], ["verify", "--repair"], ["report"], ["prune"]]
+    for name, *options in rng.sample(commands, len(commands)):
+        if name == "prune":
+            prune(str(job(run, "grow") / "progress"), keep=1, keep_every_steps=0)
+        else:
+            mill(name, run, *options)
+        assert read_files(outside) == before, name
+        assert [path for path in inside if not path.exists()] == [], name
+    # Jobs write through links, as a user who has moved a folder wants; their own records change there.
+    mill("resume", run)
+    foreign = {path for path, data in before.items() if data == b"mine" and path.name not in OWN_NAMES}
+    assert {path.read_text() for path in foreign} == {"mine"}
+    assert list(read_files(run).values()).count(b"mine") >= len(set(inside))  # progress may be withdrawn
+
+
+def test_gc_reports_what_it_leaves_and_its_fix_frees_a_linked_disk(run, tmp_path):
+    disk = tmp_path / "larger disk"
+    move_and_link(job(run, "mark") / "data/lines", disk)
+    outputs = sorted(disk.iterdir())
+    foreign = {write(disk / "notes.txt"), write(Path(f"{outputs[0]}.bak"))}
+    dead = write(disk / OWN_NAMES[0])
+    result = mill("gc", run, "--release", "--json")
+    left = {Path(file["url"]).resolve() for file in json.loads(result.stdout)["left"]}
+    assert left == set(disk.iterdir()) == {*outputs, *foreign, dead}
+    subprocess.run(
+        ["/bin/sh", "-c", result.stderr.partition("folder there: ")[2].splitlines()[0]], check=True
+    )
+    assert mill("gc", run, "--release").exit_code == 0
+    assert set(disk.iterdir()) == {*foreign, disk / ".linked-from"}
+
+
+def test_a_second_link_to_a_folder_does_not_make_its_outputs_orphans(run, tmp_path):
+    port = job(run, "mark") / "data/lines"
+    move_and_link(port, tmp_path / "disk")
+    write(port / ".linked-from", f"\ufeff{port}/\r\n")
+    (job(run, "count") / "data/lines").symlink_to(tmp_path / "disk")
+    (job(run, "again") / "data/alias").symlink_to("lines")
+    dead = write(port / OWN_NAMES[0])
+    assert mill("gc", tmp_path / "input/../run").exit_code == 0
+    assert not dead.exists()
+    assert mill("verify", run).exit_code == 0
+
+
+def test_checkpoints_behind_a_link_raise_an_alert_until_their_folder_names_it(run, tmp_path, caplog):
+    progress = job(run, "grow") / "progress"
+    move_and_link(progress, tmp_path / "disk")
+    prune(str(progress), keep=1, keep_every_steps=0)
+    assert (progress / "step-000005/index.json").exists()
+    assert count_events(str(run)) == {"low_disk": 1}
+    assert caplog.text.count(".linked-from") == 1
+    write(progress / ".linked-from", str(progress))
+    prune(str(progress), keep=1, keep_every_steps=0)
+    assert not (progress / "step-000005").exists()
+
+
+def test_a_link_that_is_swapped_in_after_the_check_is_not_followed(run, tmp_path, monkeypatch):
+    own = write(job(run, "mark") / "data/x" / OWN_NAMES[0])
+    victim = write(tmp_path / "outside" / own.name)
+    unlink = os.unlink
+
+    def swap_and_unlink(*arguments, **options):
+        own.parent.rename(run / "moved")
+        own.parent.symlink_to(victim.parent)
+        unlink(*arguments, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "unlink", swap_and_unlink)
+        assert Remover(str(job(run, "mark"))).remove(f"data/x/{own.name}")
+    assert victim.exists()
+
+
+def test_resume_removes_only_links_from_latest(run, tmp_path):
+    notes = [write(run / "latest/grow/notes.txt"), write(run / "latest/mine/notes.txt")]
+    (run / "latest/grow/.folder").write_text("of another config")
+    assert mill("resume", run).exit_code == 0
+    assert (run / "latest/grow/metrics").is_dir()
+    move_and_link(run / "latest", tmp_path / "home")
+    assert mill("resume", run).exit_code == 0
+    assert all(path.exists() for path in notes)
+
+
+@pytest.mark.parametrize("text", ["", "my notes", "tokenmill_up 1\nnode_load1 0.5\n"])
+def test_metrics_replace_only_metrics(run, tmp_path, text):
+    file = write(tmp_path / "a.prom", text)
+    for _ in range(2):
+        assert mill("status", run, "--prometheus", file).exit_code == bool(text)
+    assert file.read_text().startswith(text or "# HELP tokenmill_")
