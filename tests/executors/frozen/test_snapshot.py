@@ -6,6 +6,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 from types import ModuleType
 
@@ -163,3 +164,35 @@ def test_other_versions_of_packages_are_one_event(
         packages.check_packages(snapshot, role)
     [event] = read_events(str(home.parent / "run")).values()
     assert (event.kind, event.details) == ("code_changed", {"packages": ["some-name was 1.0, is 2.0"]})
+
+
+@pytest.mark.parametrize(
+    ("source", "modes", "archive_mode", "is_copied"),
+    [
+        ("", (0o644, 0o600), 0o644, False),
+        ("import kit.keys", (0o644, 0o600), 0o600, True),
+        ("", (0o600, 0o600), 0o600, True),  # as with umask 077
+        ("", (0o644, 0o640), 0o640, True),
+    ],
+)
+def test_a_private_module_works_and_gains_no_reader(home, request, source, modes, archive_mode, is_copied):
+    umask = os.umask(0o022)
+    request.addfinalizer(lambda: os.umask(umask))
+    (home / "thawed.py").write_text("import kit")
+    (home / "kit").mkdir()
+    for name, text, mode in zip(("__init__.py", "keys.py"), (source, "KEY = 'sesame'"), modes, strict=True):
+        (home / "kit" / name).write_text(text)
+        (home / "kit" / name).chmod(mode)
+    snapshot = freeze(home)
+    [path] = Path(snapshot).parent.glob("modules-*.zip")
+    assert path.stat().st_mode & 0o777 == archive_mode
+    with zipfile.ZipFile(path) as archive:
+        assert any(b"sesame" in archive.read(name) for name in archive.namelist()) == is_copied
+    assert output(snapshot, home, "import kit.keys; print(kit.keys.KEY)") == "sesame"
+
+
+def test_an_archive_closes_when_its_module_has_become_private(home):
+    freeze(home)
+    (home / "thawed.py").chmod(0o600)
+    [path] = Path(freeze(home)).parent.glob("modules-*.zip")
+    assert path.stat().st_mode & 0o777 == 0o600

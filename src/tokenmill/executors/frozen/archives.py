@@ -5,10 +5,11 @@ import importlib.util
 import io
 import marshal
 import os
+import stat
 import struct
 import sys
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
@@ -53,6 +54,22 @@ def read_source(path: str) -> SourceFile:
         status = os.fstat(file.fileno())  # first: an edit during the read then shows as a later change
         data = file.read()
     return SourceFile(path=path, data=data, digest=hashlib.sha256(data).hexdigest()[:16], status=status)
+
+
+def is_private(status: os.stat_result) -> bool:
+    """Whether only its owner may read a file."""
+    return not status.st_mode & (stat.S_IRGRP | stat.S_IROTH)
+
+
+def allowed_mode(files: Iterable[SourceFile]) -> int:
+    """Return the most permissions that an archive may have without opening one of its files to more users."""
+    mode = 0o666
+    for file in files:
+        if is_private(file.status):
+            return 0o600
+        if not file.status.st_mode & stat.S_IROTH:
+            mode = 0o660
+    return mode
 
 
 def tokenmill_files() -> dict[str, SourceFile]:

@@ -89,7 +89,7 @@ def unpack(archive: str) -> str:
     raise SystemExit(
         f"tokenmill: the frozen code cannot be unpacked on {os.uname().nodename}\n  where: {archive}\n"
         f"  got: {'; '.join(errors)}\n  fix: set TMPDIR to a folder with room; if the archive is missing or "
-        "damaged, tokenmill resume RUN --update-code"
+        "damaged, or is private to another user, tokenmill resume RUN --update-code"
     )
 
 

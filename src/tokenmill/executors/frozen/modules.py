@@ -3,7 +3,8 @@
     entry and dotted names in the config ─▶ modules that are not installed ─▶ what these import, anywhere in
     their source ─▶ the small files beside them that they name
 
-A snapshot also takes the other modules of their packages, which may be imported by computed names.
+A snapshot also takes the other modules of their packages, which may be imported by computed names. Those
+that are more private than the module beside them may hold keys, and stay where they are.
 """
 
 import ast
@@ -12,7 +13,6 @@ import glob
 import importlib.util
 import os
 import re
-import stat
 import sys
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -21,7 +21,7 @@ from typing import Any
 
 from tokenmill.allowed_code import is_among
 from tokenmill.code_digests import MAIN, main_digest
-from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, SourceFile, read_source
+from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, SourceFile, is_private, read_source
 from tokenmill.executors.inputs.downloads import MODEL_INPUTS
 from tokenmill.executors.job import Job
 
@@ -56,6 +56,7 @@ class UserModules:
         self._located: dict[str, list[str]] = {}
         self._files: dict[str, SourceFile] = {}
         self._needs: dict[str, tuple[list[str], list[str]]] = {}
+        self._with_private: set[str] = set()
         self.places: dict[str, str] = {}
         self.skipped: dict[str, str] = {}
 
@@ -99,6 +100,7 @@ class UserModules:
         depth = min((place.count("/") for place in self.places.values()), default=0) - 1 - _LINKED_LEVELS
         folders = {folder for path in files for folder in _folders_above(path) if folder.count("/") >= depth}
         above = {folder for reader in readers for folder in _folders_above(f"{reader}/")}
+        above |= self._with_private
         return sorted(one for one in folders if one in above or readers.intersection(_folders_above(one)))
 
     def _follow(self, names: Iterable[str], *, with_siblings: bool) -> dict[str, str]:
@@ -123,7 +125,7 @@ class UserModules:
                 waiting += imports
                 if with_siblings and package and f"{package}.*" not in seen:
                     seen.add(f"{package}.*")
-                    waiting += self._siblings(os.path.dirname(path), package)
+                    waiting += self._siblings(self._files[path], package)
             if len(sizes.get(top, ())) > MAX_PACKAGE_FILES or sum(sizes.get(top, ())) > MAX_PACKAGE_BYTES:
                 self.skipped[top] = (
                     f"it has over {MAX_PACKAGE_FILES:,} files or {MAX_PACKAGE_BYTES >> 20} MiB"
@@ -148,14 +150,21 @@ class UserModules:
                 return files
         return []
 
-    def _siblings(self, folder: str, package: str) -> list[str]:
-        """Return the modules and packages in a package's folder; its other folders may hold data."""
+    def _siblings(self, module: SourceFile, package: str) -> list[str]:
+        """Return the modules and packages beside a module; other folders there may hold data."""
+        folder = os.path.dirname(module.path)
         names = []
         for path in glob.glob(os.path.join(glob.escape(folder), "*")):
             stem = os.path.basename(path).removesuffix(".py")
             if path.endswith(tuple(EXTENSION_SUFFIXES)):  # it may load libraries by their relative paths
                 self.skipped[package.partition(".")[0]] = f"it has compiled code, {path}"
-            elif stem.isidentifier() and (path.endswith(".py") or os.path.isfile(f"{path}/__init__.py")):
+            source = path if path.endswith(".py") else f"{path}/__init__.py"
+            if not stem.isidentifier() or not os.path.isfile(source):
+                continue
+            # With umask 077 every file is private, and so is their archive.
+            if is_private(os.stat(source)) and not is_private(module.status):
+                self._with_private.add(folder)
+            else:
                 names.append(f"{package}.{stem}")
         return names
 
@@ -280,8 +289,8 @@ def _named_files(folder: str, texts: Iterable[str]) -> list[str]:
 def _may_be_copied(path: str) -> bool:
     """Whether a data file is small and no secret: others can read a snapshot, and it is never removed."""
     status = os.stat(path)
-    is_private = not status.st_mode & (stat.S_IRGRP | stat.S_IROTH) or os.path.basename(path).startswith(".")
-    return status.st_size <= MAX_DATA_BYTES and not is_private
+    is_hidden = os.path.basename(path).startswith(".")
+    return status.st_size <= MAX_DATA_BYTES and not is_private(status) and not is_hidden
 
 
 def _folders_above(path: str) -> Iterator[str]:

@@ -6,12 +6,13 @@ a queued task may still need it.
 
 import contextlib
 import hashlib
+import logging
 import os
 import shlex
 import tempfile
 import zipfile
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -22,7 +23,9 @@ from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.archives import (
     SourceFile,
+    allowed_mode,
     archive_name,
+    is_private,
     pack,
     read_source,
     tokenmill_files,
@@ -45,6 +48,7 @@ __all__ = [
 ]
 
 _FORMAT = 1
+_log = logging.getLogger("tokenmill.driver")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,14 +123,54 @@ class Snapshot:
     def store(self, run_url: str) -> None:
         """Write what the run lacks of the snapshot, and make it that of new launches."""
         folder = storage.join(run_url, "code")
-        if not _is_archive(url := storage.join(folder, self.record.tokenmill)):
-            storage.write_atomic(url, _pack_once(self.record.tokenmill, self._package))
-        url = storage.join(folder, archive_name("modules", self._modules))
-        if self._modules and not _is_archive(url):
-            storage.write_atomic(url, pack(self._modules))
         if not _is_archive(url := storage.join(folder, self.record.snapshot)):
             storage.write_atomic(url, zip_of(self._members))
+        usual = storage.local_path(url)
+        package = self.record.tokenmill
+        _store_archive(usual, package, lambda: _pack_once(package, self._package), self._private_configs())
+        if self._modules:
+            name = archive_name("modules", self._modules)
+            _store_archive(usual, name, lambda: pack(self._modules), self._modules.values())
         storage.write_atomic(current_url(run_url), storage.dump_json(asdict(self.record)))
+
+    def _private_configs(self) -> list[SourceFile]:
+        """Return the private files that a user keeps among the configs of a checkout."""
+        if is_private(self._package["tokenmill/__init__.py"].status):  # the umask of its installation
+            return []
+        configs = [file for name, file in self._package.items() if name.startswith("tokenmill/configs/")]
+        return [file for file in configs if is_private(file.status)]
+
+
+def _store_archive(usual: Path, name: str, build: Callable[[], bytes], files: Collection[SourceFile]) -> None:
+    """Store an archive beside ``usual`` and with its permissions, less those that one of ``files`` lacks."""
+    path = usual.with_name(name)
+    usual_mode = usual.stat().st_mode & 0o666
+    mode = usual_mode & allowed_mode(files)
+    if not _is_archive(str(path)):
+        if mode == usual_mode:
+            storage.write_atomic(str(path), build())
+        else:
+            _write_private(path, build())
+    status = path.stat()
+    if status.st_uid == os.getuid() and status.st_mode & 0o666 != mode:  # also after a chmod of a source
+        path.chmod(mode)
+    private = sorted(file.path for file in files if is_private(file.status))
+    if private and mode != usual_mode:
+        _log.warning(
+            "only you can read %s, so the same holds for its frozen copy, and no colleague can resume this "
+            "run. If it holds no secret: chmod g+r %s",
+            private[0],
+            shlex.join(private),
+        )
+
+
+def _write_private(path: Path, data: bytes) -> None:
+    """Replace a file by one that no other user can open at any moment."""
+    with tempfile.TemporaryDirectory(dir=path.parent, prefix=".") as folder:
+        partial = os.path.join(folder, path.name)
+        storage.write_atomic(partial, data)
+        os.chmod(partial, 0o600)
+        os.replace(partial, path)
 
 
 def _dump_versions(site: Site) -> bytes:
