@@ -19,6 +19,11 @@ def variable(name: str) -> str:
     return os.environ.get(name, "")
 
 
+def variables() -> dict[str, str]:
+    """All variables of the environment."""
+    return dict(os.environ)
+
+
 def user_variable(name: str) -> str:
     """Value of a variable, unless it is one of our defaults; else empty."""
     return "" if variable(name) == _defaults.get(name) else variable(name)

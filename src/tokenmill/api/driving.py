@@ -48,6 +48,8 @@ from tokenmill.executors.planning.estimate import JobEstimate
 from tokenmill.executors.quota.full import full_disk_error
 from tokenmill.executors.quota.intermediates import releases, with_release
 from tokenmill.executors.run_state import JobStatus
+from tokenmill.executors.secrets.declared import find_signed_inputs, recipe_redactor
+from tokenmill.executors.secrets.streams import hide_in_streams
 from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations import report as reports
 from tokenmill.operations.planning.budget import print_budget
@@ -128,12 +130,13 @@ def start_run(
     if run.file:  # evaluate has no file, and names the weights itself
         print_commits(loaded, run_dir, output)
     if manner.dry_run:
-        check_targets(run_dir, telling, executor, worker.redactor(secrets.known_values(loaded.secrets)))
+        check_targets(run_dir, telling, executor, worker.redactor() | recipe_redactor(loaded))
         show_plan(output, loaded, run_dir, executor, manner.hardware)
         return
     loaded = with_tracking(loaded, site_of(executor), run_dir)
     check_estimates(estimates)
     _print_outlook(loaded, estimates, output)
+    _warn_of_signed_inputs(loaded, run_dir)
     # These are no errors, since a QOS or a reservation may allow more than the partition does.
     sys.stderr.writelines(f"warning: {line}\n" for line in find_excess_requests(loaded, run_dir, executor))
     is_here = not executor.queues
@@ -183,6 +186,18 @@ def _warn_of_stale_modules(recipe: Recipe) -> None:
         )
 
 
+def _warn_of_signed_inputs(recipe: Recipe, run_dir: str) -> None:
+    names = find_signed_inputs(recipe)
+    if not names or (os.path.isdir(run_dir) and not os.stat(run_dir).st_mode & 0o077):
+        return
+    fix = f"; to keep others out: chmod 700 {shlex.quote(run_dir)}" if storage.is_local(run_dir) else ""
+    print(
+        f"warning: a URL of the input {', '.join(names)} holds a secret. Logs and reports hide it, but tasks "
+        f"read it from the run's records{fix}",
+        file=sys.stderr,
+    )
+
+
 def leave_run(run_dir: str, controller: str, executor: Executor) -> None:
     """Queue the job that continues a run whose driver has detached."""
     if controller != "process":
@@ -204,7 +219,7 @@ def releasing(recipe: Recipe) -> Recipe:
 
 
 def with_secrets(recipe: Recipe, executor: Executor) -> Recipe:
-    """Recipe with the site's secret files added; those that exist on this machine are checked.
+    """Recipe with the site's secret files and webhooks added; files on this machine are checked.
 
     Raises:
         ConfigError: a file is missing, empty, or readable by others, or a variable of the site is a secret.
@@ -235,7 +250,10 @@ def drive_run(
     work: DriverArguments, run_dir: str, placement: PlacementOptions, telling: NotifyOptions, output: Output
 ) -> None:
     """Drive a run with progress on stderr; the report is written even if a job failed."""
-    redactor = worker.redactor(secrets.known_values(work.recipe.secrets))
+    targets = [*(telling.notify or ()), *site_of(work.executor).notify]
+    declared = recipe_redactor(work.recipe, targets)
+    hide_in_streams(declared.text)
+    redactor = worker.redactor() | declared
     try:
         with Notifier(run_dir, telling, work.executor, redactor) as notifier:
             _drive_and_report(work, run_dir, placement, notifier, output)

@@ -20,7 +20,7 @@ from tokenmill.executors.control.driver_lock import TakenOverError
 from tokenmill.executors.events import Event
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.run_state import BEING_CANCELLED, JobStatus, read_run
-from tokenmill.executors.secrets import Redactor
+from tokenmill.executors.secrets import Redactor, exposure_warning
 from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.alerts.relay import Relay, warning_on_error
 from tokenmill.operations.cost import total
@@ -140,6 +140,10 @@ def _open_run_channels(
     run_dir: str, telling: NotifyOptions, executor: Executor, warn: Callable[[str], None]
 ) -> list["Channel"]:
     """Return a driver's channels. An invalid target stops a new run, but not one that continues."""
+    for target in (*(telling.notify or ()), *site_of(executor).notify):
+        kind, _, path = _absolute(target).partition(":")
+        if kind == "file" and (line := exposure_warning(path, "webhook")):
+            warn(line)
     is_new = not storage.exists(storage.join(run_dir, "run.json"))
     return _open_channels(telling.notify or (), site_of(executor), None if is_new else warn)
 

@@ -10,6 +10,9 @@ from typing import Annotated, Any
 
 import typer
 
+from tokenmill.executors.secrets.streams import data_stream, filtered_streams, unfiltered
+from tokenmill.html.units import escape_controls
+
 __all__: list[str] = []
 
 DetachOption = Annotated[
@@ -54,13 +57,15 @@ class Output:
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False
 
     def show(self, value: Any, table: Callable[[], object], quiet: str = "") -> None:
-        """Print plain values as JSON, or quiet lines, or a table."""
-        if self.json:
-            print(json.dumps(value, indent=1, ensure_ascii=False))
-        elif self.quiet:
-            print(quiet, end="\n" if quiet else "")
-        else:
-            table()
+        """Print plain values as JSON, or quiet lines, or a table; programs get the first two exactly."""
+        with filtered_streams():
+            if self.json:
+                text = json.dumps(value, indent=1, ensure_ascii=False)
+                print(escape_controls(text), file=unfiltered(sys.stdout))
+            elif self.quiet:
+                print(quiet, end="\n" if quiet else "", file=data_stream())
+            else:
+                table()
 
 
 @dataclass(frozen=True, kw_only=True)

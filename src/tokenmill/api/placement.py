@@ -7,11 +7,11 @@ from dataclasses import asdict, dataclass, replace
 from typing import Annotated, Any
 
 import typer
+import yaml
 
 from tokenmill import config, recipes, storage
 from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.executors import secrets
 from tokenmill.executors.backends.capabilities import ChecksMachine, HasSite
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.backends.mpi.executor import MpiExecutor
@@ -24,8 +24,10 @@ from tokenmill.executors.backends.torchrun import TorchrunExecutor
 from tokenmill.executors.frozen.updates import restart_frozen
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.secrets import Redactor
+from tokenmill.executors.secrets.declared import run_redactor
 from tokenmill.executors.worker import redactor
 from tokenmill.operations.cost import Prices, record_prices
+from tokenmill.values import plain
 
 __all__ = ["PlacementOptions"]
 
@@ -153,7 +155,7 @@ def site_of(executor: Executor) -> Site:
 
 def redactor_of(run_dir: str) -> Redactor:
     """Redactor for the run's secrets that this process can read, and for those in its environment."""
-    return redactor(secrets.known_values(secrets.files_of_run(run_dir)))
+    return redactor() | run_redactor(run_dir)
 
 
 def _placement_url(run_dir: str) -> str:
@@ -169,7 +171,18 @@ def save_placement(run_dir: str, placement: PlacementOptions) -> None:
         values = recipes.load_site(site)
         prices = Prices(core_hour=values.core_hour_cost, gpu_hour=values.gpu_hour_cost)
         record_prices(run_dir, prices)
-        storage.write_atomic(_site_copy(run_dir, site), storage.read_bytes(site))
+        storage.write_atomic(_site_copy(run_dir, site), _site_without_webhooks(site, values))
+
+
+def _site_without_webhooks(url: str, site: Site) -> bytes:
+    """Return a site's file for the run's copy, with a variable in the place of each webhook's URL."""
+    targets = tuple(
+        f"env:SITE_WEBHOOK_{number}" if storage.is_web(target) else target
+        for number, target in enumerate(site.notify, 1)
+    )
+    if targets == site.notify:
+        return storage.read_bytes(url)
+    return yaml.safe_dump(plain(replace(site, notify=targets)), sort_keys=False).encode()
 
 
 def _site_copy(run_dir: str, site: str) -> str:

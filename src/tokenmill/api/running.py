@@ -24,6 +24,7 @@ from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.backends.main_module import without_main_module
 from tokenmill.executors.inputs.cache import cached_listings
 from tokenmill.executors.job import Recipe
+from tokenmill.executors.secrets.streams import filtered_streams
 
 __all__ = ["plan", "run"]
 
@@ -132,7 +133,7 @@ def called_from_python(where: str) -> Iterator[None]:
         JobError: code of the user, which this process has imported or run, has called ``sys.exit``.
     """
     try:
-        with cached_listings(), without_main_module():
+        with cached_listings(), without_main_module(), filtered_streams():
             yield
     except SystemExit as error:
         frame = traceback.extract_tb(error.__traceback__)[-1]

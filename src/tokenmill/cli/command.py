@@ -12,11 +12,16 @@ from typing import Annotated, Any
 import typer
 
 import tokenmill
+from tokenmill import storage
 from tokenmill.api.options import ControllerOption, DetachOption, Output, SetOption
 from tokenmill.api.stream_encoding import escape_symbols
 from tokenmill.commit import find_commit
+from tokenmill.environment import variables
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.inputs.cache import cached_listings
+from tokenmill.executors.secrets import Redactor, secret_values
+from tokenmill.executors.secrets.declared import build_redactor, run_redactor
+from tokenmill.executors.secrets.streams import filtered_streams, hide_in_streams
 from tokenmill.values import missing_package
 
 __all__ = [
@@ -60,11 +65,13 @@ def command(function: Callable[..., None], group: typer.Typer = app) -> Callable
         ]
 
     def wrapper(**values: Any) -> None:
+        arguments = dict(values)
         for key, cls in groups.items():
             values[key] = cls(**{item.name: values.pop(item.name) for item in fields(cls)})
         if values["output"].json or values["output"].quiet:
             escape_symbols()
         with show_errors(values["output"].debug), cached_listings():
+            _hide_secrets(arguments)
             try:
                 function(**values)
             except ModuleNotFoundError as error:  # commands import late what needs an extra
@@ -77,9 +84,28 @@ def command(function: Callable[..., None], group: typer.Typer = app) -> Callable
     return function
 
 
+def _hide_secrets(arguments: dict[str, Any]) -> None:
+    """Keep the secrets that a command's arguments and its run declare out of what it prints."""
+    hide_in_streams(build_redactor(arguments, {}, arguments.get("notify") or ()).text)
+    run_dir = arguments.get("run_dir")
+    # An object store that does not answer would be waited for twice.
+    if isinstance(run_dir, str) and storage.is_local(run_dir):
+        with contextlib.suppress(Exception):  # the command itself reports a damaged run, or repairs it
+            hide_in_streams(run_redactor(run_dir).text)
+
+
 @contextlib.contextmanager
 def show_errors(debug: bool) -> Iterator[None]:
-    """Print an error as one block and exit; no traceback unless it is asked for."""
+    """Print an error as one block and exit; no traceback unless it is asked for.
+
+    Neither the error nor anything else that is printed within the context has control characters.
+    """
+    with filtered_streams(), _exit_on_error(debug):
+        yield
+
+
+@contextlib.contextmanager
+def _exit_on_error(debug: bool) -> Iterator[None]:
     try:
         yield
     except typer.Exit:
@@ -91,6 +117,8 @@ def show_errors(debug: bool) -> Iterator[None]:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         raise typer.Exit(1) from None
     except Exception as error:
+        # Only errors lose these: by its name, NUM_TOKENS is a secret too, and a table may show that number.
+        hide_in_streams(Redactor(secret_values(variables())).text)
         if debug:
             traceback.print_exc()  # ends with the message
             raise typer.Exit(1) from None

@@ -172,9 +172,7 @@ def _print(diagnosis: Diagnosis, advice: Mapping[str, str], page: str) -> None:
         print(f"\n{states.count('ok')} of {len(states)} kernels agree with their references")
     print_heading(diagnosis.summary)
     for finding in diagnosis.findings:
-        print(
-            units.printable(f"{finding.kind}: {finding.text}" + f"\n  fix: {finding.fix}" * bool(finding.fix))
-        )
+        print(f"{finding.kind}: {finding.text}" + f"\n  fix: {finding.fix}" * bool(finding.fix))
     for purpose, text in advice.items():
         print(f"\n{purpose}:\n  {text}")
     print(f"\npage: {page}")

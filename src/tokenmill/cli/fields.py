@@ -30,7 +30,6 @@ from tokenmill.editing.lookup import (
 from tokenmill.errors import ConfigError
 from tokenmill.executors.named_files import is_path
 from tokenmill.executors.ports import ports_of
-from tokenmill.html.units import printable
 from tokenmill.operations.tables import print_table
 from tokenmill.training.optimization.class_options import SCHEDULED, is_optimizer, options_of
 from tokenmill.values import added, changed
@@ -87,19 +86,19 @@ def _show_keys(listing: KeyListing, output: Output) -> None:
 
 def _print_keys(listing: KeyListing) -> None:
     """Print each key as an override, first those that the recipe sets."""
-    print(printable(listing.title))
+    print(listing.title)
     groups: dict[str, list[DescribedKey]] = {}
     for key in sorted(listing.keys, key=lambda key: (not key.value, bool(key.part_of))):
         heading = f"Defaults of {key.part_of}, once one of its keys is set" if key.part_of else "Defaults"
         groups.setdefault("Set by the recipe" if key.value else heading, []).append(key)
     for heading, keys in groups.items():
-        print(f"\n{printable(heading)}")
+        print(f"\n{heading}")
         for key in keys:
             default = f"; default {key.default}" if key.value and key.default else ""
-            print(printable(f"  {key.name}={key.value or key.default}  ({key.type}{default})"))
+            print(f"  {key.name}={key.value or key.default}  ({key.type}{default})")
             _print_meaning(key.meaning)
     for note in listing.notes:
-        print("\n" + textwrap.fill(printable(note), 100, break_on_hyphens=False, break_long_words=False))
+        print("\n" + textwrap.fill(note, 100, break_on_hyphens=False, break_long_words=False))
 
 
 def _show_class(name: str, kinds: list[str], output: Output) -> None:

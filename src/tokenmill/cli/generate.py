@@ -11,9 +11,10 @@ import typer
 
 from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.cli.command import Output, command
-from tokenmill.cli.conversation.screen import for_stdout, print_note
+from tokenmill.cli.conversation.screen import print_note
 from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.errors import InputError
+from tokenmill.executors.secrets.streams import data_stream
 from tokenmill.tokens.prompts import Conversation
 
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
@@ -81,9 +82,9 @@ def _print_answers(
     sequences = [model.submit(prompt, text_options, str(index)) for index, prompt in enumerate(inputs)]
     if len(inputs) == 1 and not (output.json or output.quiet):
         if sys.stdout.isatty() and isinstance(inputs[0], str):
-            print(for_stdout(inputs[0]), end="", flush=True)
+            print(inputs[0], end="", flush=True)
         for piece in model.follow(sequences[0], text_options):
-            print(for_stdout(piece), end="", flush=True)
+            print(piece, file=data_stream(), end="", flush=True)
         print()
         return sequences
     texts = ["".join(model.follow(sequence, text_options)) for sequence in sequences]
@@ -91,7 +92,7 @@ def _print_answers(
         {"prompt": prompt, "text": text, "finish_reason": sequence.finish_reason}
         for prompt, text, sequence in zip(inputs, texts, sequences, strict=True)
     ]
-    output.show(results, lambda: _print_all(results), quiet=for_stdout("\n".join(texts)))
+    output.show(results, lambda: _print_all(results), quiet="\n".join(texts))
     return sequences
 
 
@@ -180,4 +181,4 @@ def _prompt_of(line: str, where: str) -> str | Conversation:
 def _print_all(results: Sequence[dict[str, Any]]) -> None:
     for item in results:
         prompt = item["prompt"] if isinstance(item["prompt"], str) else item["prompt"][-1]["content"]
-        print(for_stdout(f"--- {prompt}\n{item['text']}\n"))
+        print(f"--- {prompt}\n{item['text']}\n", file=data_stream())

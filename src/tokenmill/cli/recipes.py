@@ -31,7 +31,6 @@ from tokenmill.cli.command import Output, command
 from tokenmill.editing.schemas import with_schema_line, without_schema_line
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError, StorageError
 from tokenmill.executors.job import Recipe
-from tokenmill.html.units import printable
 from tokenmill.operations.tables import print_heading, terminal_width
 from tokenmill.recipes import find_recipe, list_recipes, load_outline, recipe_of_values
 from tokenmill.recipes.draft import is_shipped
@@ -287,7 +286,7 @@ def _natural_order(name: str) -> tuple[str, float]:
 def _print_recipe(about: Mapping[str, Any]) -> None:
     title = about["name"] + (f" ({about['stage'].lower()})" if about["stage"] else "")
     _print_wrapped(": ".join(filter(None, [title, about["summary"]])))
-    print(printable(about["file"]))
+    print(about["file"])
     _print_paragraphs(about["description"], "")
     if about["inputs"]:
         print_heading("Inputs")
@@ -308,7 +307,7 @@ def _input_row(item: Mapping[str, Any], model: str) -> tuple[str, str, str]:
 
 
 def _print_copy(about: Mapping[str, Any], target: str) -> None:
-    print(f"written to {printable(target)}; edit it, then:")
+    print(f"written to {target}; edit it, then:")
     _print_command(about["command"], "  ")
 
 
@@ -353,4 +352,4 @@ def _wrap(parts: Sequence[str], first: str, indent: str, width: int) -> list[str
             lines[-1] += f" {part}"
         else:
             lines.append(indent + part)
-    return [printable(line).rstrip() for line in lines]
+    return [line.rstrip() for line in lines]

@@ -14,7 +14,6 @@ from tokenmill.api.options import AllowModulesOption
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.tokens import load_named_tokenizer
 from tokenmill.errors import ConfigError
-from tokenmill.html.units import printable
 from tokenmill.object_store.confinement import confined_to
 from tokenmill.telemetry import Throttle
 from tokenmill.tokens.special import END_TOKEN
@@ -97,7 +96,7 @@ def samples(
     names = dict.fromkeys(_one_line(each["url"] or each["id"]) for each in documents)
     output.show(value, lambda: _print(value, is_full=options.full), quiet="\n".join(filter(None, names)))
     for note in () if output.json else lookup.notes:
-        print(f"note: {printable(note)}", file=sys.stderr if output.quiet else sys.stdout)
+        print(f"note: {note}", file=sys.stderr if output.quiet else sys.stdout)
 
 
 def _open_lookup(run_dir: str, options: SamplesOptions, output: Output) -> SampleLookup:
@@ -138,7 +137,7 @@ def _print_document(document: Mapping[str, Any], *, is_full: bool) -> None:
         print(f"  {_one_line(document['url'])}")
     names = f"id {document['id']} in {document['source']}: " if document["source"] else ""
     print("  " + _one_line(f"{names}{document['num_tokens']:,} tokens{_format_loss(document)}"))
-    text = printable(document["text"]) if is_full else _one_line(document["text"])
+    text = document["text"] if is_full else _one_line(document["text"])
     if not is_full and len(text) > _SHOWN_CHARACTERS:
         text = f"{text[:_SHOWN_CHARACTERS]} …"
     for line in text.splitlines():
@@ -152,4 +151,4 @@ def _format_loss(value: Mapping[str, Any]) -> str:
 
 
 def _one_line(text: str) -> str:
-    return " ".join(printable(text).split())
+    return " ".join(text.split())

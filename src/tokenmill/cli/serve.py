@@ -22,6 +22,7 @@ from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
 from tokenmill.executors.inputs.model_names import path_or_hub
 from tokenmill.executors.inputs.weights_origin import find_origin
+from tokenmill.executors.secrets import exposure_warning
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
 from tokenmill.tokens.chat.messages import template_options
 
@@ -213,7 +214,9 @@ def _key_of(file: str) -> str:
     if not path.exists():
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as new:
             new.write(secrets.token_urlsafe(32) + "\n")
-    key = path.read_text(encoding="utf-8").strip()
+    if warning := exposure_warning(file, "--api-key-file"):
+        print(f"warning: {warning}", file=sys.stderr)
+    key = path.read_text(encoding="utf-8-sig").strip()
     if not key:
         raise ConfigError("a file without a key", where=file, fix=f"rm {file}; then one is made")
     return key

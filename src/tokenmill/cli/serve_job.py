@@ -21,6 +21,7 @@ from tokenmill.cli.command import Output, SetOption
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.run_state import JobStatus, read_run, recipe_status
+from tokenmill.executors.secrets import exposure_warning
 from tokenmill.serving.job import ADDRESS_NAME, is_healthy
 
 __all__: list[str] = []
@@ -97,6 +98,8 @@ def submit(words: Sequence[str], options: JobOptions, output: Output) -> None:
     if "--api-key-file" not in words:
         config["words"] += ["--api-key-file", f"{run_dir}/api_key"]
     key_file = os.path.abspath(config["words"][config["words"].index("--api-key-file") + 1])
+    if warning := exposure_warning(key_file, "--api-key-file"):  # the server's own goes to its log
+        print(f"warning: {warning}", file=sys.stderr)
     values = [f"jobs.serve.config={json.dumps(config)}", *(options.overrides or ())]
     placement = PlacementOptions(executor=options.executor, site=options.site)
     executor = make_executor(placement, run_dir, only_look=options.dry_run)

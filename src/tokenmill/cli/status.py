@@ -15,7 +15,6 @@ from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.cli.command import Output, command
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.run_state import driver_of
-from tokenmill.html.units import printable
 from tokenmill.operations.controller_status import controller_label, find_controller
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import state_of_run
@@ -93,7 +92,7 @@ def _find_or_refuse(folders: Sequence[str]) -> list[str]:
 
 
 def _warn(text: str) -> None:
-    print(f"warning: {printable(text)}", file=sys.stderr)
+    print(f"warning: {text}", file=sys.stderr)
 
 
 def _poll_runs(watches: dict[str, RunWatch]) -> list[RunSummary]:

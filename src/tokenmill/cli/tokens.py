@@ -10,7 +10,6 @@ from tokenmill.alignment.examples import Example, marked_texts, read_file
 from tokenmill.cli.command import Output, command
 from tokenmill.errors import ConfigError
 from tokenmill.executors.inputs.model_names import open_hub_model, path_or_hub
-from tokenmill.html.units import printable
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.provenance import OriginFinder
 from tokenmill.tokens.shards import TokenShard, list_origin_tables
@@ -135,9 +134,7 @@ def _print(value: dict[str, Any], first: int) -> None:
         text = one["text"]
         shown = text if len(text) <= _SHOWN_CHARACTERS else f"{text[:_SHOWN_CHARACTERS]} … ({len(text):,})"
         names = "".join(f", {key} {one[key]}" for key in ("id", "source", "url") if one.get(key))
-        print(
-            printable(f"\n--- document {one['document']}: {one['tokens']:,} tokens{labels}{names}\n{shown}")
-        )
+        print(f"\n--- document {one['document']}: {one['tokens']:,} tokens{labels}{names}\n{shown}")
 
 
 def _example_files(url: str) -> list[str]:
@@ -180,4 +177,4 @@ def _print_examples(files: list[dict[str, Any]], first: int) -> None:
         for one in file["shown"]:
             name = f", {one['name']}" if one["name"] else ""
             print(f"--- example {one['example']}{name}: {one['tokens']:,} tokens, {one['labels']:,} learned")
-            print(f"{printable(one['text'])}\n")
+            print(f"{one['text']}\n")

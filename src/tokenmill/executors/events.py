@@ -55,6 +55,17 @@ class Event:
     """Seconds since the epoch, by the clock of the recording host."""
 
 
+def plain_details(value: Any, redact: Callable[[str], str]) -> Any:
+    """Return the details of an event without secrets; what JSON cannot hold becomes its text."""
+    if isinstance(value, Mapping):
+        return {str(key): plain_details(item, redact) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [plain_details(item, redact) for item in value]
+    if value is None or isinstance(value, int | float):
+        return value
+    return redact(str(value))
+
+
 def record_event(run_url: str, event: Event) -> bool:
     """Store an event; return False if the run folder cannot be written, so that the caller may try again.
 
@@ -66,7 +77,7 @@ def record_event(run_url: str, event: Event) -> bool:
     url = storage.join(run_url, "events", f"{event.kind}-{hashlib.sha256(key).hexdigest()[:16]}.json")
     try:
         storage.publish_once(url, storage.dump_json(asdict(event)))
-    except (TokenmillError, OSError) as error:
+    except (TokenmillError, OSError, TypeError, ValueError) as error:  # the last two: it is no JSON
         _log.warning("an event is not recorded (%s): %s", error, event.text)
         return False
     return True

@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import tokenmill
-from tokenmill.environment import variable
+from tokenmill.environment import variable, variables
 from tokenmill.errors import GangError, TokenmillError, VersionError
 from tokenmill.executors import secrets
 from tokenmill.executors.array import work_array
@@ -32,6 +32,7 @@ from tokenmill.executors.gangs.gang import work_gang
 from tokenmill.executors.job import Shard
 from tokenmill.executors.launch import is_queued
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.secrets.declared import run_redactor
 from tokenmill.executors.stop import Stop
 from tokenmill.native.folders import use_node_caches
 
@@ -155,7 +156,7 @@ def install_secrets(folder: JobFolder, *, streams: bool = True) -> None:
     """
     values = secrets.load(secrets.files_of_job(folder.url))
     os.environ.update(values)
-    folder.redactor = redactor(values.values())
+    folder.redactor = redactor(values.values()) | run_redactor(folder.run_url)
     if streams:
         sys.stdout, sys.stderr = folder.redactor.stream(sys.stdout), folder.redactor.stream(sys.stderr)
 
@@ -315,11 +316,6 @@ def python_path(*first: str) -> str:
     """Value of ``PYTHONPATH`` with some entries first, and without the snapshot that this process runs."""
     entries = variable("PYTHONPATH").split(":") if variable("PYTHONPATH") else []
     return ":".join([*first, *(entry for entry in entries if not loader.is_snapshot(entry))])
-
-
-def variables() -> dict[str, str]:
-    """All variables of the environment."""
-    return dict(os.environ)
 
 
 def environment(names: Collection[str]) -> dict[str, str]:

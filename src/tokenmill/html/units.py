@@ -126,6 +126,11 @@ def printable(text: str) -> str:
     return _CONTROL.sub("", text)
 
 
+def escape_controls(text: str) -> str:
+    """Return JSON of the same value, in which no character controls a terminal."""
+    return _CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+
+
 def _three(value: float) -> str:
     digits = 2 if abs(value) < 10 else 1 if abs(value) < 100 else 0
     return f"{value:.{digits}f}"

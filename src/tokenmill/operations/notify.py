@@ -32,10 +32,11 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.site import Mail
 from tokenmill.executors.events import Event
 from tokenmill.executors.secrets import Redactor
+from tokenmill.executors.secrets.declared import webhook_secrets
 from tokenmill.html.units import duration, hours, moment, price, printable
 from tokenmill.object_store.retries import Backoff, read_retry_after
 from tokenmill.operations.alerts.log import event_line
-from tokenmill.operations.alerts.webhook import RefusedError, UnconfirmedError, parse_url, post
+from tokenmill.operations.alerts.webhook import RejectionError, UnconfirmedError, parse_url, post
 
 __all__ = ["Alert", "Channel", "Failure", "Message", "Notice", "channels", "send_all", "send_one"]
 
@@ -232,7 +233,7 @@ def send_one(channel: Channel, sent: Message, redactor: Redactor, *, retries: bo
             time.sleep(_BACKOFF.pause_seconds(num_failures, asked_seconds))
         try:
             channel.send(_redacted(sent, redactor), redactor)
-        except RefusedError as refusal:
+        except RejectionError as refusal:
             may_have_arrived = isinstance(refusal, UnconfirmedError)
             error = str(refusal)
             is_refusal = True
@@ -307,7 +308,7 @@ def _webhook(url: str, target: str) -> Channel:
     def send(notice: Message, redactor: Redactor) -> None:
         post(parts, _body(redactor.value(notice.plain())), _TIMEOUT_SECONDS)
 
-    return Channel(name, (url, parts.path, parts.query), send)
+    return Channel(name, tuple(webhook_secrets(url)), send)
 
 
 def _body(payload: Mapping[str, Any]) -> bytes:

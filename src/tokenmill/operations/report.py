@@ -21,6 +21,7 @@ from tokenmill.executors.quota.archives import read_file
 from tokenmill.executors.quota.marks import released_ports
 from tokenmill.executors.run_state import JobStatus, driver_of, job_status, queue_of, read_run
 from tokenmill.executors.secrets import Redactor
+from tokenmill.executors.secrets.declared import run_redactor
 from tokenmill.operations import cost
 from tokenmill.operations.funnel import funnel_of, reading_of
 from tokenmill.operations.goodput import AttemptHistory
@@ -64,7 +65,7 @@ def collect(run_url: str, redactor: Redactor | None = None, *, with_curves: bool
 
     Args:
         run_url: the run's folder.
-        redactor: hides secrets in the texts.
+        redactor: hides secrets in the texts, besides those that the run declares.
         with_curves: whether the steps of trainings are read, for the ``curves`` of their jobs.
 
     Raises:
@@ -76,8 +77,9 @@ def collect(run_url: str, redactor: Redactor | None = None, *, with_curves: bool
             from tokenmill.operations.report_sections.curves import collect_curves  # it imports numpy
 
             job.update(collect_curves(JobFolder(job["folder"]), is_complete=job["state"] == "complete"))
+    redactor = run_redactor(run_url) | (redactor or Redactor())
     for part in (report["run"], report["events"], report.get("sweep", {}), *report["jobs"]):
-        part.update({key: (redactor or Redactor()).value(part[key]) for key in _REDACTED_KEYS if key in part})
+        part.update({key: redactor.value(part[key]) for key in _REDACTED_KEYS if key in part})
     return report
 
 

@@ -14,7 +14,6 @@ from tokenmill.executors.gangs.logged_steps import read_logged_steps
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.sweep import Sweep, SweptJob, recorded_sweep
 from tokenmill.executors.run_state import diverged_jobs, folders_of, read_run
-from tokenmill.html.units import printable
 from tokenmill.operations.tables import print_heading, print_table
 from tokenmill.telemetry import Report
 from tokenmill.values import nearest
@@ -86,7 +85,7 @@ def print_sweep(summary: Mapping[str, Any]) -> None:
     for figure in summary["figures"]:
         if figure["kind"] != "table":
             continue
-        print_heading(printable(figure["title"]))
+        print_heading(figure["title"])
         cells = [[_format_cell(cell) for cell in row] for row in figure["rows"]]
         if len(figure["columns"]) == 1:
             print("\n".join(f"  {row[0]}" for row in cells))
@@ -97,7 +96,7 @@ def print_sweep(summary: Mapping[str, Any]) -> None:
 def _format_cell(value: Any) -> str:
     if value is None:
         return "-"
-    return f"{value:.6g}" if isinstance(value, float) else printable(str(value))
+    return f"{value:.6g}" if isinstance(value, float) else str(value)
 
 
 def _read_groups(run_url: str, sweep: Sweep, states: Mapping[str, str]) -> dict[str, list[_Copy]]:

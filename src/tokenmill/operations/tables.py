@@ -9,7 +9,8 @@ from typing import Any
 
 from tokenmill.executors.control.preview import JobPreview
 from tokenmill.executors.events import Event
-from tokenmill.html.units import duration, hours, moment, price, printable
+from tokenmill.executors.secrets.streams import clean_text, filtered_streams
+from tokenmill.html.units import duration, hours, moment, price
 from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.funnel import list_content
 from tokenmill.operations.job_labels import shards_done, time_left_label
@@ -40,11 +41,13 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
         terminal.print_table(columns, rows)
         return
+    rows = [[clean_text(cell) for cell in row] for row in rows]  # before they are measured
     widths = [max(len(row[index]) for row in [columns, *rows]) for index in range(len(columns))]
     for row in [columns, *rows]:
         print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
 
 
+@filtered_streams()
 def print_views(views: Sequence[JobView], *, has_reasons: bool = True) -> None:
     """Print state, usage and messages of jobs; messages of failed jobs only with ``has_reasons``."""
     has_cost = any(view.usage.cost for view in views)
@@ -59,7 +62,7 @@ def print_views(views: Sequence[JobView], *, has_reasons: bool = True) -> None:
     for view in views:
         status = view.status
         message = status.message if has_reasons or status.state != "failed" else ""
-        notes = [printable(message), time_left_label(view) if status.state == "running" else ""]
+        notes = [message, time_left_label(view) if status.state == "running" else ""]
         if any(notes):
             print(f"{status.name}: {', '.join(filter(None, notes))}")
 
@@ -78,18 +81,19 @@ def print_trainings(views: Sequence[JobView]) -> None:
             print(f"  {label:<{width}}  {spent:>12}  {share:>7}")
 
 
+@filtered_streams()
 def print_events(events: Mapping[str, Any]) -> None:
     """Print the result of ``collect_events``."""
     if not events["recent"] and not events["unreadable"]:
         return
     counts = ", ".join(f"{count:,} {kind.replace('_', ' ')}" for kind, count in events["counts"].items())
-    print_heading(f"Events: {printable(counts)}")
+    print_heading(f"Events: {counts}")
     if (earlier := sum(events["counts"].values()) - len(events["recent"])) > 0:
         print(f"  {earlier:,} earlier, which `tokenmill alerts` lists")
     for event in events["recent"]:
         print(f"  {moment(event['time'])}  {event_line(Event(**event))}")
     for problem in events["unreadable"]:
-        print(f"  {printable(problem)}")
+        print(f"  {problem}")
 
 
 def terminal_width() -> int:
@@ -114,6 +118,7 @@ def print_heading(text: str) -> None:
         print(text)
 
 
+@filtered_streams()
 def print_funnel(funnel: Sequence[Mapping[str, Any]]) -> None:
     """Print the rows of ``funnel_of``: documents that each job kept, and its main drop reasons."""
     if not funnel:
@@ -129,7 +134,7 @@ def print_funnel(funnel: Sequence[Mapping[str, Any]]) -> None:
         print(f"  {row['name']:<{width}}  {num_in:>9,} -> {kept:>9,}  {note}")
         shown = row["dropped"][:_MAX_REASONS]
         for reason, count in shown:
-            print(f"  {'':<{width}}  {-count:>9,}  {printable(reason)}")
+            print(f"  {'':<{width}}  {-count:>9,}  {reason}")
         others = num_in - kept - sum(count for _, count in shown)
         if others > 0:
             print(f"  {'':<{width}}  {-others:>9,}  for other reasons; the report has them")
@@ -147,6 +152,7 @@ def _print_content(rows: Sequence[Mapping[str, Any]], width: int) -> None:
         )
 
 
+@filtered_streams()
 def print_reading(reading: Sequence[Mapping[str, Any]]) -> None:
     """Print the rows of ``reading_of``: broken, skipped and unusual input records."""
     if not reading:
@@ -157,7 +163,7 @@ def print_reading(reading: Sequence[Mapping[str, Any]]) -> None:
         print(f"  {row['name']:<{width}}  {row['documents']:>9,}  documents")
         for group, label in _GROUPS.items():
             for kind, count in row[group]:
-                print(f"  {'':<{width}}  {count:>9,}  {label}: {printable(kind)}")
+                print(f"  {'':<{width}}  {count:>9,}  {label}: {kind}")
 
 
 def _shards_label(preview: JobPreview) -> str:

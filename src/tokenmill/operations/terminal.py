@@ -5,6 +5,7 @@ Separate from ``progress`` and ``tables``, which every command imports: rich tak
 
 import contextlib
 import io
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -15,7 +16,8 @@ from rich.table import Table
 from rich.text import Text
 
 from tokenmill.executors.run_state import JobStatus
-from tokenmill.html.units import duration, hours, price, printable, rate, si
+from tokenmill.executors.secrets.streams import clean_text, filtered_streams, unfiltered
+from tokenmill.html.units import duration, hours, price, rate, si
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import rate_label, shards_done, state_label, tasks_label
 from tokenmill.operations.runs.remaining import done_share, estimate_run
@@ -32,34 +34,43 @@ COLOURS = {"complete": "green", "failed": "red", "cancelled": "red", "stopped": 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Print a table with bold headings and coloured states."""
-    Console().print(_make_table(columns, rows))
+    Console(file=unfiltered(sys.stdout)).print(_make_table(columns, rows))
 
 
 @contextlib.contextmanager
 def live_table() -> Iterator[Callable[[Sequence[str], Sequence[Sequence[str]]], None]]:
     """Yield a function that redraws a table on stderr; the table is erased when the context ends."""
-    with Live(console=Console(stderr=True), auto_refresh=False, transient=True) as live:
+    with _live(is_transient=True) as live:
         yield lambda columns, rows: live.update(_make_table(columns, rows), refresh=True)
 
 
+@contextlib.contextmanager
+def _live(*, is_transient: bool) -> Iterator[Live]:
+    """Draw on stderr. rich replaces both streams to print above its display, so they are filtered anew."""
+    stream = sys.stderr
+    live = Live(console=Console(file=unfiltered(stream)), auto_refresh=False, transient=is_transient)
+    with live, filtered_streams(like=stream):
+        yield live
+
+
 def _make_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
-    table = Table(*columns, box=None, header_style="bold", pad_edge=False)
+    table = Table(*map(clean_text, columns), box=None, header_style="bold", pad_edge=False)
     for column in table.columns[:1]:  # it names the row, and names may differ only at their ends
         column.overflow = "fold"
     for row in rows:
-        table.add_row(*(Text(cell, style=COLOURS.get(cell, "")) for cell in row))
+        table.add_row(*(Text(clean_text(cell), style=COLOURS.get(cell, "")) for cell in row))
     return table
 
 
 def print_bold(text: str) -> None:
     """Print a line in bold."""
-    Console().print(Text(text, "bold"), soft_wrap=True)
+    Console(file=unfiltered(sys.stdout)).print(Text(clean_text(text), "bold"), soft_wrap=True)
 
 
 @contextlib.contextmanager
 def live_board() -> Iterator["Board"]:
     """A board on stderr, for as long as the context lasts."""
-    with Live(console=Console(stderr=True), auto_refresh=False) as live:
+    with _live(is_transient=False) as live:
         yield Board(live)
 
 
@@ -121,10 +132,12 @@ def board(views: Sequence[JobView], queue: Mapping[str, str], width: int = 120) 
         left = "" if view.left_seconds is None else duration(view.left_seconds)
         tasks = ", ".join(text for text in (tasks_label(view), queue.get(status.name, "")) if text)
         drawn = bar(status, bar_width, done_share(view))
-        cells = (Text(status.name, "bold"), Text(state, COLOURS.get(state, "dim")), drawn)
-        table.add_row(*cells, _shards(status), rate_label(view, left=False), left, tasks)
+        cells = (Text(clean_text(status.name), "bold"), Text(state, COLOURS.get(state, "dim")), drawn)
+        table.add_row(*cells, _shards(status), rate_label(view, left=False), left, clean_text(tasks))
         texts = [
-            " ".join(printable(text).split()) for text in (_counters(view), view.words) if state not in _QUIET
+            " ".join(clean_text(text).split())
+            for text in (_counters(view), view.words)
+            if state not in _QUIET
         ]
         messages += [
             Text.assemble((f"{status.name}  ", "bold"), (text, "dim"), no_wrap=True) for text in texts if text

@@ -14,6 +14,8 @@ from tokenmill.executors.inputs.task_limit import with_task_limits
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.named_files import find, is_path, named_files
 from tokenmill.executors.planning.tracking import TrackingConfig
+from tokenmill.executors.secrets.declared import build_redactor
+from tokenmill.executors.secrets.streams import hide_in_streams
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.building import build_job, build_recipe
 from tokenmill.recipes.continued import drop_unused_tokenizing, move_partial_models
@@ -234,6 +236,8 @@ def read_draft(
     optional = [name for name in written if written[name] == []] if isinstance(written, Mapping) else []
     values, pending = apply_overrides(values, overrides)
     file = config.build(_RecipeFile, values.mapping, values.place)
+    # From here on, errors and plans quote the inputs.
+    hide_in_streams(build_redactor([file.inputs, file.jobs], {}, ()).text)
     if not file.jobs and not file.benchmarks:
         raise ConfigError(
             "a recipe without jobs", where=values.place.source, expected="jobs: {name: {entry: ...}}"

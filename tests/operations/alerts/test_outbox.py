@@ -114,7 +114,7 @@ def test_a_failure_is_retried_after_a_pause_and_at_the_end(target):
 def test_a_refused_event_holds_up_no_other_and_stays_unsent(target):
     def refuse(alert):
         if alert.events[0].text == "a":
-            raise notify.RefusedError("it answers 400")
+            raise notify.RejectionError("it answers 400")
 
     outbox = target.outbox()
     target.before_send = refuse

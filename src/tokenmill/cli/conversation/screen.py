@@ -7,6 +7,7 @@ from typing import TextIO
 import typer
 from rich.cells import cell_len
 
+from tokenmill.executors.secrets.streams import unfiltered
 from tokenmill.html.units import printable
 from tokenmill.tokens.chat.messages import Message
 
@@ -91,7 +92,7 @@ class _Writer:
             text = self._wrapper.add(printable(text), width)
             if text and self._is_dim:
                 text = typer.style(text, dim=True)
-        print(text, end="", file=self._stream, flush=True)
+        print(text, end="", file=unfiltered(self._stream), flush=True)
 
 
 class AnswerPrinter:
@@ -126,5 +127,8 @@ def print_note(text: str, *, is_dim: bool = False) -> None:
 
 
 def for_stdout(text: str) -> str:
-    """Return a model's text without control characters if stdout is a terminal, and else unchanged."""
+    """Return a model's text without control characters if stdout is a terminal, and else unchanged.
+
+    Deprecated: use ``tokenmill.cli.command.Output.show``.
+    """
     return printable(text) if sys.stdout.isatty() else text

@@ -22,11 +22,11 @@ _AMBIGUOUS_STATUS = (302, 303)
 """These lead to the result of a message that has arrived, but also to the login page of one that has not."""
 
 
-class RefusedError(Exception):
+class RejectionError(Exception):
     """Permanent rejection of a message, which is not retried at once."""
 
 
-class UnconfirmedError(RefusedError):
+class UnconfirmedError(RejectionError):
     """The answer leaves open whether the message has arrived."""
 
 
@@ -69,7 +69,7 @@ def post(url: SplitResult, body: bytes, timeout_seconds: float) -> None:
     """Post JSON once; a user and a password in the URL are sent as basic authentication.
 
     Raises:
-        RefusedError: the server does not take the message, or redirects to where it may not be sent.
+        RejectionError: the server does not take the message, or redirects to where it may not be sent.
         OSError, HTTPException: another try may succeed.
     """
     headers = {"Content-Type": "application/json; charset=utf-8", "User-Agent": "tokenmill"}
@@ -84,25 +84,25 @@ def post(url: SplitResult, body: bytes, timeout_seconds: float) -> None:
             with hiding_malformed_proxy(url.scheme), opener.open(request, timeout=timeout_seconds):
                 return
         except ConfigError as error:
-            raise RefusedError(f"{error.what}; {error.fix}") from error
+            raise RejectionError(f"{error.what}; {error.fix}") from error
         except urllib.error.HTTPError as error:
             error.close()
             if error.code >= 500 or error.code in _RETRY_STATUS:
                 raise
             url = _follow(url, error)
-    raise RefusedError(f"it redirects more than {_MAX_REDIRECTS} times")
+    raise RejectionError(f"it redirects more than {_MAX_REDIRECTS} times")
 
 
 def _follow(url: SplitResult, answer: urllib.error.HTTPError) -> SplitResult:
-    """Return the URL to which an answer sends the message on, or raise ``RefusedError``."""
+    """Return the URL to which an answer sends the message on, or raise ``RejectionError``."""
     location = answer.headers.get("Location")
     if answer.code not in (*_MOVED_STATUS, *_AMBIGUOUS_STATUS) or not location:
-        raise RefusedError(f"it answers {answer.code} {answer.reason}")
+        raise RejectionError(f"it answers {answer.code} {answer.reason}")
     try:
         # http.client has decoded the header's bytes as Latin-1.
         new = parse_url(urljoin(url.geturl(), quote(location, safe=string.punctuation, encoding="latin-1")))
     except ValueError:
-        raise RefusedError(f"it answers {answer.code} with an invalid address") from None
+        raise RejectionError(f"it answers {answer.code} with an invalid address") from None
     # The new path is as secret as the old one.
     redirect = f"it answers {answer.code} and redirects to {new.scheme}://{new.netloc.rpartition('@')[2]}/…"
     if answer.code in _AMBIGUOUS_STATUS and new.path.rstrip("/") != url.path.rstrip("/"):
@@ -110,5 +110,5 @@ def _follow(url: SplitResult, answer: urllib.error.HTTPError) -> SplitResult:
     is_same_server = (new.scheme, new.port) == (url.scheme, url.port)
     is_upgrade = (url.scheme, new.scheme) == ("http", "https")
     if new.hostname != url.hostname or not (is_same_server or is_upgrade):
-        raise RefusedError(f"{redirect}; if you trust that server, give its URL to --notify")
+        raise RejectionError(f"{redirect}; if you trust that server, give its URL to --notify")
     return new

@@ -5,6 +5,7 @@ import textwrap
 from collections.abc import Sequence
 
 from tokenmill.executors.job import Recipe
+from tokenmill.executors.secrets.streams import clean_text
 from tokenmill.html import units
 from tokenmill.operations.planning.summary import PlanSummary
 
@@ -29,7 +30,7 @@ def print_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) ->
     """Print the summary; if details follow, also the messages that it has no room for."""
     lines, cut = format_summary(summary, recipe, has_details=has_details)
     if has_details:
-        lines += ["", *map(units.printable, cut), ""] if cut else [""]
+        lines += ["", *cut, ""] if cut else [""]
     print("\n".join(lines))
 
 
@@ -60,7 +61,7 @@ def format_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) -
 
 def _wrap(label: str, text: str, max_lines: int | None) -> list[str]:
     return textwrap.wrap(
-        units.printable(text),
+        clean_text(text),  # a secret that is wrapped would no longer be found
         _WIDTH,
         initial_indent=label.ljust(_LABEL_WIDTH),
         subsequent_indent=" " * _LABEL_WIDTH,

@@ -85,4 +85,4 @@ def _left_label(summary: RunSummary) -> str:
 
 
 def _one_line(text: str) -> str:
-    return units.printable(text).replace("\n", " ").replace("\t", " ")
+    return text.replace("\n", " ").replace("\t", " ")

@@ -1,5 +1,6 @@
 """The choice of a view, and the heading and tabs around it."""
 
+import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -45,7 +46,17 @@ def render_view(catalog: RunCatalog, query: Query) -> dict[str, Any]:
     addresses = {name.title(): query.only("run").address(view=name) for name in names}
     tabs = choices(addresses, "Scores" if view == "items" else view.title(), "tabs")
     body = _OF_ANY_RUNS[view](runs, query) if view in _OF_ANY_RUNS else _OF_ONE_RUN[view](run, query)
-    return {"title": f"{title}: {view}", "parts": [heading, tabs, *body]}
+    parts = [heading, tabs, *body]
+    for each in runs:
+        parts = [_redact(part, each) for part in parts]
+    return {"title": f"{title}: {view}", "parts": parts}
+
+
+def _redact(part: Html, run: OpenRun) -> Html:
+    """Hide a run's secrets in the text between tags; records of earlier releases may hold some."""
+    if run.redactor.text(part) == part:
+        return part
+    return Html(re.sub(r"(?<=>)[^<]+", lambda match: run.redactor.text(match[0]), part))
 
 
 def _choose_first_view(run: OpenRun) -> str:

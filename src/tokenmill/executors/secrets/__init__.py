@@ -4,8 +4,9 @@
     worker:           file (0600) ──load──> its environment ──> the entry
     what is written:  logs, records, reports, messages ──Redactor──> ***
 
-A process knows a secret if the run names its file, or if it is in an environment variable with a secret-like
-name or in the credentials of a URL (``secret_values``). The outputs of an entry are not redacted.
+A process knows a secret if the run declares it (``declared``), or if it is in an environment variable
+with a secret-like name or in the credentials of a URL (``secret_values``). The outputs of an entry are not
+redacted.
 
 >>> Redactor(["hunter2-hunter2"]).text("login with hunter2-hunter2 failed")
 'login with *** failed'
@@ -13,10 +14,13 @@ name or in the credentials of a URL (``secret_values``). The outputs of an entry
 
 import base64
 import contextlib
+import hashlib
+import html
 import json
 import logging
 import os
 import re
+import shlex
 import stat
 from collections.abc import Iterable, Mapping
 from typing import Any, TextIO
@@ -24,6 +28,8 @@ from urllib.parse import quote, unquote
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError
+from tokenmill.executors.secrets.streams import filter_stream
+from tokenmill.html.units import printable
 from tokenmill.native.folders import user_cache
 
 __all__ = [
@@ -41,33 +47,69 @@ __all__ = [
 
 HIDDEN = "***"
 """Replacement for a secret."""
+DIGEST_PREFIX = "sha256:"
 _MAX_FILE_BYTES = 1 << 20
-_MIN_VARIABLE_CHARS = 8
+MIN_VALUE_CHARS = 8
 """Shorter environment values are not redacted: they would match ordinary words."""
 _MIN_FILE_CHARS = 4
 _MIN_LINE_CHARS = 16
 """Length from which a line of a multi-line secret (a private key) is redacted by itself."""
 _SECRET_NAME = re.compile(r"TOKEN(?!MILL|IZER)|SECRET|PASSW|CREDENTIAL|KEY", re.IGNORECASE)
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_QUERY_VALUE = r"""[^\s&#"'<>\\]*[^\s&#"'<>\\.,:;)\]]"""
+"""A value in the query of a URL, without the punctuation of the sentence around it."""
+_URL_START = re.compile("https?://")
 _SHELL_FOLDER = "shell-secrets"
 _log = logging.getLogger("tokenmill.worker")
 
 
 class Redactor:
-    """Replaces secret values in texts, also in their JSON, URL and base64 encodings."""
+    """Replaces secret values in texts, also in their JSON, URL, HTML and base64 encodings.
 
-    def __init__(self, values: Iterable[str] = ()) -> None:
-        forms = {form for value in values if value for form in _forms(value)}
+    Args:
+        values: the secrets.
+        parameters: names whose values are hidden in the query of any URL.
+        url_digests: the ``url_digest`` of secret URLs that this process does not know.
+    """
+
+    def __init__(
+        self, values: Iterable[str] = (), *, parameters: Iterable[str] = (), url_digests: Iterable[str] = ()
+    ) -> None:
+        self._values = set(filter(None, values))
+        self._parameters = set(parameters)
+        self._url_digests = set(url_digests)
+        self._url_lengths = sorted({int(each.split(":")[1]) for each in self._url_digests}, reverse=True)
+        self._is_empty = not (self._values or self._parameters or self._url_digests)
+        forms = {form for value in self._values for form in _forms(value)}
         longest_first = sorted(forms, key=lambda form: (-len(form), form))
         self._pattern = re.compile("|".join(map(re.escape, longest_first))) if forms else None
+        names = "|".join(map(re.escape, sorted(self._parameters)))
+        self._query_pattern = re.compile(f"([?&;](?:{names})=){_QUERY_VALUE}") if names else None
+
+    def __or__(self, other: "Redactor") -> "Redactor":
+        """Return a redactor of the secrets of both."""
+        return Redactor(
+            self._values | other._values,
+            parameters=self._parameters | other._parameters,
+            url_digests=self._url_digests | other._url_digests,
+        )
 
     def text(self, text: str) -> str:
         """The text without secrets."""
-        return self._pattern.sub(HIDDEN, text) if self._pattern else text
+        for length in self._url_lengths:
+            candidates = {text[match.start() : match.start() + length] for match in _URL_START.finditer(text)}
+            for url in candidates:
+                if url_digest(url) in self._url_digests:
+                    text = text.replace(url, HIDDEN)
+        if self._pattern:
+            text = self._pattern.sub(HIDDEN, text)
+        if self._query_pattern and "=" in text:
+            text = self._query_pattern.sub(rf"\1{HIDDEN}", text)
+        return text
 
     def value(self, value: Any) -> Any:
         """Plain values with every text in them, keys included, without secrets."""
-        if self._pattern is None:
+        if self._is_empty:
             return value
         if isinstance(value, str):
             return self.text(value)
@@ -78,12 +120,12 @@ class Redactor:
         return value
 
     def formatter(self, form: str) -> logging.Formatter:
-        """A formatter of log lines, tracebacks included, without secrets."""
+        """A formatter of log lines, tracebacks included, without secrets and control characters."""
         return _RedactingFormatter(form, self)
 
     def stream(self, stream: TextIO) -> TextIO:
         """A text stream that hides secrets in what Python writes; the stream itself if none is known."""
-        return _RedactingStream(stream, self) if self._pattern else stream  # type: ignore[return-value] # it passes everything else on
+        return stream if self._is_empty else filter_stream(stream, [self.text], has_progress=True)
 
 
 class _RedactingFormatter(logging.Formatter):
@@ -92,29 +134,19 @@ class _RedactingFormatter(logging.Formatter):
         self._redactor = redactor
 
     def format(self, record: logging.LogRecord) -> str:
-        return self._redactor.text(super().format(record))
+        return printable(self._redactor.text(super().format(record)))
 
 
-class _RedactingStream:
-    def __init__(self, stream: TextIO, redactor: Redactor) -> None:
-        self._stream, self._redactor = stream, redactor
-
-    def write(self, text: str) -> int:
-        self._stream.write(self._redactor.text(text))
-        return len(text)
-
-    def writelines(self, lines: Iterable[str]) -> None:
-        for line in lines:
-            self.write(line)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._stream, name)
+def url_digest(url: str) -> str:
+    """Return the length and a hash of a URL, by which a text can be searched for it."""
+    return f"{DIGEST_PREFIX}{len(url)}:{hashlib.sha256(url.encode(errors='replace')).hexdigest()[:16]}"
 
 
 def _forms(value: str) -> set[str]:
     """Encodings in which a secret may appear."""
-    forms = {value, json.dumps(value)[1:-1], repr(value)[1:-1], quote(value), quote(value, safe="")}
-    forms.add(base64.b64encode(value.encode()).decode().rstrip("="))
+    data = value.encode(errors="replace")  # a variable need not be UTF-8
+    forms = {value, json.dumps(value)[1:-1], repr(value)[1:-1], html.escape(value)}
+    forms |= {quote(data), quote(data, safe=""), base64.b64encode(data).decode().rstrip("=")}
     forms |= {line.strip() for line in value.splitlines() if len(line.strip()) >= _MIN_LINE_CHARS}
     return forms
 
@@ -128,13 +160,13 @@ def secret_values(environment: Mapping[str, str]) -> list[str]:
     values = [
         value
         for name, value in environment.items()
-        if _SECRET_NAME.search(name) and len(value) >= _MIN_VARIABLE_CHARS and not os.path.exists(value)
+        if _SECRET_NAME.search(name) and len(value) >= MIN_VALUE_CHARS and not os.path.exists(value)
     ]
     for name, value in environment.items():
         credentials = credentials_in(name, value)
         if password := credentials.partition(":")[2]:
             values += [f"{credentials}@", unquote(credentials) + "@"]
-            values += [password, unquote(password)] if len(password) >= _MIN_VARIABLE_CHARS else []
+            values += [password, unquote(password)] if len(password) >= MIN_VALUE_CHARS else []
     return values
 
 
@@ -259,6 +291,30 @@ def known_values(files: Mapping[str, str]) -> list[str]:
     return values
 
 
+def exposure_warning(path: str, what: str) -> str:
+    """Return a warning if others may read the file of a key; else nothing.
+
+    This is for files that a team may share on purpose. Those of ``secrets`` are refused by the same rule.
+    """
+    try:
+        if os.path.isfile(path):
+            _check_mode(stat.S_IMODE(os.stat(path).st_mode), path, f"{what}, {path}")
+    except ConfigError as error:
+        return str(error)
+    return ""
+
+
+def _check_mode(mode: int, path: str, where: str) -> None:
+    if mode & 0o077:
+        raise ConfigError(
+            "others may read the file of a secret",
+            where=where,
+            expected="mode 0600",
+            got=f"mode {mode:04o}",
+            fix=f"chmod 600 {shlex.quote(path)}",
+        )
+
+
 def _read(name: str, path: str) -> str:
     where = f"secret {name}, {path}"
     try:
@@ -272,16 +328,9 @@ def _read(name: str, path: str) -> str:
             got=error.strerror or type(error).__name__,
             fix="write the value into that file on every node, with mode 0600",
         ) from error
-    if mode & 0o077:
-        raise ConfigError(
-            "others may read the file of a secret",
-            where=where,
-            expected="mode 0600",
-            got=f"mode {mode:04o}",
-            fix=f"chmod 600 {path}",
-        )
+    _check_mode(mode, path, where)
     try:
-        text = value.decode().rstrip("\r\n")
+        text = value.decode("utf-8-sig").rstrip("\r\n")
     except UnicodeDecodeError as error:
         raise ConfigError("the file of a secret is not text", where=where, expected="UTF-8") from error
     if len(text) < _MIN_FILE_CHARS or "\0" in text:
