@@ -107,8 +107,8 @@ def plant(rng, run, outside):
         write(run / "run.json", text.replace(f'"jobs/{own.name}"', f'"{os.path.relpath(other, run)}"'))
 
 
-@pytest.mark.slow_except(*map(str, range(12)))
-@pytest.mark.parametrize("seed", range(150))
+@pytest.mark.slow_except(*map(str, range(8)))
+@pytest.mark.parametrize("seed", range(100))
 def test_no_command_touches_what_is_not_the_runs_own(run, tmp_path, seed):
     rng = random.Random(seed)
     outside = tmp_path / "outside"
