@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from tokenmill.data.document import Document
 from tokenmill.data.selection.copies import original_id
+from tokenmill.executors.job import Task
 from tokenmill.tokens.engine import Encoded
 
 __all__ = ["choose_heldout", "is_chosen", "is_heldout"]
@@ -36,6 +37,15 @@ def choose_heldout(
             heldout |= [each in added_ids for each in ids]
         num_heldout += int(heldout.sum())
         yield batch, encoded, heldout
+
+
+def without_heldout_copies(documents: Iterator[Document], share: float, task: Task) -> Iterator[Document]:
+    """All but the copies of held-out documents, which belong in neither port and are counted."""
+    for document in documents:
+        if original_id(document.id) != document.id and is_heldout(document.id, share):
+            task.counters.add("heldout_copies_left_out", 1)
+        else:
+            yield document
 
 
 def is_heldout(document_id: str, share: float) -> bool:

@@ -20,9 +20,8 @@ from numpy.typing import NDArray
 from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.heldout import choose_heldout, is_chosen, is_heldout
+from tokenmill.data.heldout import choose_heldout, is_chosen, without_heldout_copies
 from tokenmill.data.readers import Account, ReaderConfig, account_of, read_documents, report_reading
-from tokenmill.data.selection.copies import original_id
 from tokenmill.data.source_names import group_by_source
 from tokenmill.data.tokenizer_report import add_to_report
 from tokenmill.errors import ConfigError, FormatError
@@ -428,7 +427,7 @@ def encode_documents(
     """
     documents = _documents(task, config) if documents is None else documents
     num_bytes, is_checked = 0, False
-    documents = _without_heldout_copies(_encodable(documents, task), config.heldout_share, task)
+    documents = without_heldout_copies(_encodable(documents, task), config.heldout_share, task)
 
     def encode(admitted: Iterator[Document]) -> Iterator[tuple[list[Document], Encoded]]:
         nonlocal is_checked
@@ -475,15 +474,6 @@ def _encodable(documents: Iterator[Document], task: Task) -> Iterator[Document]:
                 task.counters.add("broken/lone_surrogate", 1)
                 continue
         yield document
-
-
-def _without_heldout_copies(documents: Iterator[Document], share: float, task: Task) -> Iterator[Document]:
-    """All but the copies of held-out documents, which belong in neither port and are counted."""
-    for document in documents:
-        if original_id(document.id) != document.id and is_heldout(document.id, share):
-            task.counters.add("heldout_copies_left_out", 1)
-        else:
-            yield document
 
 
 def _batches(documents: Iterator[Document], max_documents: int) -> Iterator[list[Document]]:

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from tokenmill.executors.documents.faults import DocumentFault, Search
+from tokenmill.executors.documents.faults import DocumentFault, FaultSearch
 from tokenmill.executors.documents.stalls import StallTimer
 from tokenmill.executors.events import read_events
 from tokenmill.executors.graph import lay_out, write_run
@@ -31,7 +31,7 @@ def folder(tmp_path):
 
 
 def test_status_and_one_alert_name_the_document_until_it_is_done(folder):
-    timer = StallTimer(folder, 0, Search(), itertools.count().__next__)
+    timer = StallTimer(folder, 0, FaultSearch(), itertools.count().__next__)
     for _ in range(59):
         timer.poll(WORK)
     assert not job_status(folder).is_stalled
@@ -47,10 +47,10 @@ def test_status_and_one_alert_name_the_document_until_it_is_done(folder):
 
 @pytest.mark.parametrize(("num_documents", "seconds"), [(1, 180), (61, 360), (100_000, 3600)])
 def test_a_batch_has_more_time(folder, num_documents, seconds):
-    timer = StallTimer(folder, 0, Search(), itertools.count().__next__)
+    timer = StallTimer(folder, 0, FaultSearch(), itertools.count().__next__)
     work = replace(WORK, first=0, last=num_documents - 1)
     assert next(second for second in itertools.count(1) if timer.poll(work)) == seconds
 
 
 def test_a_suspended_process_has_not_stalled(folder):
-    assert StallTimer(folder, 0, Search(), iter([0, 7200]).__next__).poll(WORK) is None
+    assert StallTimer(folder, 0, FaultSearch(), iter([0, 7200]).__next__).poll(WORK) is None

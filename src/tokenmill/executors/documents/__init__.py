@@ -8,8 +8,8 @@
 
 ``data.guard`` is the side of the entries.
 
->>> from tokenmill.executors.documents.faults import Search
->>> Search().skipped
+>>> from tokenmill.executors.documents.faults import FaultSearch
+>>> FaultSearch().skipped
 {}
 """
 

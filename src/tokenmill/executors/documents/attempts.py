@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import Any
 
-from tokenmill.executors.documents.faults import RECORD_KEY, Search
+from tokenmill.executors.documents.faults import RECORD_KEY, FaultSearch
 from tokenmill.executors.documents.stalls import StallThread, StallTimer
 from tokenmill.executors.documents.watch import SearchStep
 from tokenmill.executors.job import Task
@@ -50,7 +50,7 @@ def watch_documents(
 
 
 def record_search_step(
-    folder: JobFolder, record: Mapping[str, Any], search: Search, step: SearchStep, outcome: str
+    folder: JobFolder, record: Mapping[str, Any], search: FaultSearch, step: SearchStep, outcome: str
 ) -> None:
     """Record the end of an attempt with its findings; the outcome is ``lost`` if its process has ended."""
     note = _note(folder, search)
@@ -69,7 +69,7 @@ def record_search_step(
     folder.write_attempt({**record, **ending, RECORD_KEY: note})
 
 
-def _note(folder: JobFolder, search: Search) -> dict[str, Any]:
+def _note(folder: JobFolder, search: FaultSearch) -> dict[str, Any]:
     """Return the value that ``resume_search`` reads from the record of an attempt."""
     return {
         "inputs": folder.plan_inputs,

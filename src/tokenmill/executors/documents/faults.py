@@ -51,12 +51,12 @@ class DocumentFault:
         return f"{self.last - self.first + 1:,} documents up to {self.name}"
 
     def __str__(self) -> str:
-        verb = "failed" if self.kind == "raised" else self.kind
-        return f"{self.block} {verb} on {self.subject}: {self.detail}"
+        outcome = "failed" if self.kind == "raised" else self.kind
+        return f"{self.block} {outcome} on {self.subject}: {self.detail}"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Search:
+class FaultSearch:
     """Conclusions from the earlier attempts at a shard."""
 
     skipped: Mapping[tuple[str, str], DocumentFault] = field(default_factory=dict)
@@ -73,7 +73,7 @@ class Search:
         return not self.is_exhausted and (block, kind) not in self.excused
 
 
-def resume_search(records: Iterable[Mapping[str, Any]], inputs: str, max_unconfirmed: int) -> Search:
+def resume_search(records: Iterable[Mapping[str, Any]], inputs: str, max_unconfirmed: int) -> FaultSearch:
     """Return the conclusions from the records of a shard's attempts, in any order.
 
     Attempts at other ``inputs`` do not count, nor those before a ``resume``, which may bring repaired code.
@@ -99,7 +99,7 @@ def resume_search(records: Iterable[Mapping[str, Any]], inputs: str, max_unconfi
     num_unconfirmed = len(counts) - num_confirmed + len(batches)
     is_exhausted = num_unconfirmed > max_unconfirmed
     trial = batches[-1] if batches and not is_exhausted else None
-    return Search(skipped=skipped, trial=trial, excused=frozenset(excused), is_exhausted=is_exhausted)
+    return FaultSearch(skipped=skipped, trial=trial, excused=frozenset(excused), is_exhausted=is_exhausted)
 
 
 def _failing_from_the_start(faults: Sequence[DocumentFault]) -> set[tuple[str, str]]:

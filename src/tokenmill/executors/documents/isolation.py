@@ -25,7 +25,7 @@ from tokenmill.errors import TokenmillError
 from tokenmill.executors.attempt import TaskPosition, run_watched
 from tokenmill.executors.backends.main_module import start_process
 from tokenmill.executors.documents.attempts import record_search_step
-from tokenmill.executors.documents.faults import DocumentFault, Search
+from tokenmill.executors.documents.faults import DocumentFault, FaultSearch
 from tokenmill.executors.documents.stalls import StallTimer
 from tokenmill.executors.documents.watch import DocumentWatch, SearchStep, Work, describe_work
 from tokenmill.executors.job import Shard
@@ -111,7 +111,7 @@ def run_isolated(
 
 
 def _wait(
-    folder: JobFolder, shard: int, child: BaseProcess, marker: _Marker, search: Search, stop: Stop
+    folder: JobFolder, shard: int, child: BaseProcess, marker: _Marker, search: FaultSearch, stop: Stop
 ) -> DocumentFault | None:
     """Wait until the child has ended, has stalled or is no longer needed; returns the stall."""
     timer = StallTimer(folder, shard, search)
@@ -122,9 +122,8 @@ def _wait(
             child.terminate()  # which it takes for a stop request too
         if check.is_due():
             check.restart()
-            with contextlib.suppress(TokenmillError, OSError):  # an outage is no reason to give up work
-                if folder.is_settled(shard):
-                    break
+            if _is_settled(folder, shard):
+                break
         child.join(timer.poll_seconds)
         stall = timer.poll(marker.read_if_unchanged())
     if stall is not None and child.pid and child.is_alive():
@@ -132,6 +131,13 @@ def _wait(
     child.join(_GRACE_SECONDS)
     timer.reset()
     return stall
+
+
+def _is_settled(folder: JobFolder, shard: int) -> bool:
+    try:
+        return folder.is_settled(shard)
+    except (TokenmillError, OSError):  # an outage is no reason to give up work
+        return False
 
 
 def _record_death(

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.documents.faults import DocumentFault, Search
+from tokenmill.executors.documents.faults import DocumentFault, FaultSearch
 from tokenmill.executors.documents.watch import DocumentWatch, SearchStep, describe_work
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.ledger import JobFolder
@@ -43,7 +43,7 @@ class StallTimer:
     """Times the work of one attempt, which its caller polls at least every ``poll_seconds``."""
 
     def __init__(
-        self, folder: JobFolder, shard: int, search: Search, clock: Callable[[], float] = time.monotonic
+        self, folder: JobFolder, shard: int, search: FaultSearch, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._folder = folder
         self._shard = shard

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from tokenmill.executors.documents.faults import DocumentFault, Search
+from tokenmill.executors.documents.faults import DocumentFault, FaultSearch
 
 __all__: list[str] = []
 
@@ -69,7 +69,7 @@ class SearchStep(BaseException):
 class DocumentWatch:
     """State that the guards of an entry share with the attempt that has called it."""
 
-    search: Search = field(default_factory=lambda: Search(is_exhausted=True))
+    search: FaultSearch = field(default_factory=lambda: FaultSearch(is_exhausted=True))
     """By default there is no search, since only the task of an array repeats attempts for one."""
     is_at_memory_cap: bool = False
     """Whether no later attempt would get more memory."""
