@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+import tokenmill
 from tokenmill.api.changes import changed_jobs
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Sharding
@@ -58,3 +59,18 @@ def test_other_inputs_and_other_shards_are_reported(values, change, tmp_path):
     write_run(old, url, lay_out(old, url))
     new = replace(old, jobs=(old.jobs[0], replace(old.jobs[1], **values)))
     assert f"({change}): it begins anew" in changed_jobs(new, url)[0]
+
+
+def test_a_custom_job_may_give_any_type_to_familiar_options(tmp_path, monkeypatch):
+    names = ("num_steps", "writer", "reader", "blocks", "trainer", "model", "definition", "rollouts", "lora")
+    fields = "".join(f"    {name}: int | None = None\n" for name in names)
+    (tmp_path / "familiar_options.py").write_text(
+        f"import dataclasses\n@dataclasses.dataclass(frozen=True, kw_only=True)\nclass Config:\n{fields}"
+        "def run(config: Config, task): pass\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    file = tmp_path / "recipe.yaml"
+    file.write_text("name: r\njobs: {work: {entry: familiar_options.run, sharding: {mode: count}}}")
+    for values in ({}, {"num_steps": 5}, dict.fromkeys(names, 5)):
+        tokenmill.run(file, tmp_path / "run", {"jobs.work.config": values}, executor="local")
+    assert len(list(tmp_path.glob("run/jobs/*/manifest.json"))) == 3

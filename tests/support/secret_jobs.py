@@ -28,6 +28,7 @@ def blab(config: Config, task: Task) -> None:
     print(f"out {secret}")
     print(f"err {secret}", file=sys.stderr)
     task.log.info("the secret is %s", secret)
+    task.alert("stall", f"waiting for {secret}", causes=[ValueError(secret)])
     task.tell(f"working with {secret}")
     task.report.texts("Sample", items=[{"title": "login", "text": secret, "note": secret}])
     try:

@@ -231,6 +231,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     sweep: Any = recorded.pop("sweep") or before.get("sweep")
     if (tracking := recorded.pop("tracking")) is None:
         tracking = before.get("tracking")
+    webhooks = sorted({*recorded.pop("webhooks"), *before.get("webhooks", ())})
     value = {
         "format": _FORMAT,
         "name": recipe.name,
@@ -240,6 +241,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         "jobs": rows,
         **({"hardware": hardware} if hardware else {}),
         **({"tracking": tracking} if tracking else {}),
+        **({"webhooks": webhooks} if webhooks else {}),
         **({"sweep": sweep} if sweep and sweep["jobs"].keys() <= nodes.keys() else {}),
     }
     storage.write_atomic(url, storage.dump_json(value, indent=1))

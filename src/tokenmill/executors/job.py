@@ -25,7 +25,7 @@ from typing import Any, Literal
 from tokenmill import storage
 from tokenmill.errors import ConfigError, StorageError
 from tokenmill.executors.documents.watch import DocumentWatch
-from tokenmill.executors.events import Event, EventKind, record_event
+from tokenmill.executors.events import Event, EventKind, plain_details, record_event
 from tokenmill.executors.gangs.pace import Pace
 from tokenmill.executors.gangs.world import TaskWorld
 from tokenmill.executors.planning.budget import BudgetSplit
@@ -322,6 +322,8 @@ class Recipe:
     """The jobs that a sweep has copied; None: a run keeps the record of these jobs, if it has one."""
     tracking: Mapping[str, Any] | None = None
     """The values of a ``TrackingConfig`` that were given; None: a run keeps those it has recorded."""
+    webhooks: tuple[str, ...] = ()
+    """Variables, files and digests of webhooks' URLs, which tasks hide; a run adds them to those it has."""
 
     def __post_init__(self) -> None:
         names = [job.name for job in self.jobs]
@@ -558,7 +560,7 @@ class Task:
             details: plain values for programs, such as ``step``.
         """
         self.log.warning("%s", text)
-        details = {"attempt": self.attempt, **details}
+        details = plain_details({"attempt": self.attempt, **details}, self.redact)
         event = Event(kind=kind, text=self.redact(text), job=self.job.name, key=key, details=details)
         record_event(self.job_url.rpartition("/jobs/")[0], event)
 

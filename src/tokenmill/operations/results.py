@@ -15,7 +15,8 @@ from tokenmill import storage
 from tokenmill.executors.documents.watch import SKIPPED_COUNTER, SKIPPED_TITLE
 from tokenmill.executors.inputs.other_runs import merge_command_of_run
 from tokenmill.executors.run_state import read_run
-from tokenmill.html.units import counted, printable
+from tokenmill.executors.secrets.streams import filtered_streams
+from tokenmill.html.units import counted
 from tokenmill.operations.funnel import language_warnings
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.report_sections.consent import consent_figures
@@ -97,6 +98,7 @@ def _row_notes(figure: Mapping[str, Any]) -> dict[str, Any]:
     return {**figure, "kind": "table", "title": title, "columns": ["note"], "rows": rows}
 
 
+@filtered_streams()
 def print_results(report: Mapping[str, Any]) -> None:
     """Print the funnel, results and unread records of ``report.json``, if it has any."""
     print_funnel(report["funnel"])
@@ -109,7 +111,7 @@ def print_results(report: Mapping[str, Any]) -> None:
     for figure in results:
         if figure["title"] == _SCORECARD:  # no model may be cut off
             print_heading(_SCORECARD)
-            print_table(figure["columns"], [[printable(cell) for cell in row] for row in figure["rows"]])
+            print_table(figure["columns"], figure["rows"])
         elif figure["kind"] == "table":
             _print_table(figure)
         elif figure["kind"] == "texts":
@@ -196,7 +198,7 @@ def _print_table(figure: Mapping[str, Any]) -> None:
     """Print the first rows of a table, and as many of its columns as fit."""
     columns, rows = figure["columns"], figure["rows"]
     if len(columns) == 1:
-        print_heading(printable(figure["title"]))
+        print_heading(figure["title"])
         for row in rows[:_MAX_ROWS]:
             print(_wrap(str(row[0])))
         return
@@ -207,7 +209,7 @@ def _print_table(figure: Mapping[str, Any]) -> None:
     shown = sum(
         sum(widths[: index + 1]) + 2 * (index + 1) <= terminal_width() for index in range(len(columns))
     )
-    print_heading(printable(figure["title"]))
+    print_heading(figure["title"])
     is_text = [any(row[index][:1].isalpha() for row in cells[1:]) for index in range(shown)]
     for row in cells[: _MAX_ROWS + 1]:
         aligned = [
@@ -226,7 +228,7 @@ def _cell(value: Any) -> str:
         return f"{value:.4g}"
     if isinstance(value, int) and not isinstance(value, bool):
         return f"{value:,}"
-    text = " ".join(printable(str(value)).split())
+    text = " ".join(str(value).split())
     return text if len(text) <= _MAX_CELL else f"{text[: _MAX_CELL - 1]}…"
 
 
@@ -242,7 +244,7 @@ def _print_texts(figure: Mapping[str, Any]) -> None:
 
 def _wrap(text: str) -> str:
     """A text in lines that fit the terminal, indented."""
-    words = " ".join(printable(text).split())
+    words = " ".join(text.split())
     return textwrap.fill(
         words, terminal_width(), initial_indent="  ", subsequent_indent="    ", break_on_hyphens=False
     )

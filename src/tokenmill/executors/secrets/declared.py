@@ -57,7 +57,7 @@ def describe_webhooks(targets: Iterable[str], environment: Mapping[str, str]) ->
 def recipe_redactor(recipe: "Recipe", targets: Sequence[str] = ()) -> Redactor:
     """Return the redactor of what a recipe and some notification targets declare."""
     options = [recipe.inputs, recipe.tracking, *(job.config for job in recipe.jobs)]
-    return build_redactor(options, recipe.secrets, targets)
+    return build_redactor(options, recipe.secrets, [*recipe.webhooks, *targets])
 
 
 def run_redactor(run_url: str) -> Redactor:
