@@ -66,4 +66,6 @@ def test_type_checkers_see_the_objects_that_programs_get():
 )
 def test_every_flag_is_a_keyword(keywords, classes, others):
     flags = {item.name for cls in classes for item in dataclasses.fields(cls)}
+    if PlacementOptions in classes:
+        flags.add("trust_run")  # cli.command adds it
     assert set(keywords.__annotations__) == flags - others

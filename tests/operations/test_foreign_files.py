@@ -16,7 +16,7 @@ from tokenmill.cli import app
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.events import count_events
-from tokenmill.executors.quota.removal import Remover
+from tokenmill.executors.quota.removal import Remover, withdraw_progress
 from tokenmill.operations import gc
 from tokenmill.training.checkpointing.saving import prune
 
@@ -172,6 +172,17 @@ def test_checkpoints_behind_a_link_raise_an_alert_until_their_folder_names_it(ru
     write(progress / ".linked-from", str(progress))
     prune(str(progress), keep=1, keep_every_steps=0)
     assert not (progress / "step-000005").exists()
+
+
+def test_progress_of_other_inputs_loses_its_link_and_no_file(run, tmp_path):
+    progress = job(run, "grow") / "progress"
+    move_and_link(progress, tmp_path / "disk")
+    before = read_files(tmp_path / "disk")
+    for path in read_files(progress):
+        withdraw_progress(str(progress.parent), str(path), "withdrawn/old")
+    assert read_files(tmp_path / "disk") == before
+    assert not progress.exists()
+    assert count_events(str(run)) == {"low_disk": 1}
 
 
 def test_a_link_that_is_swapped_in_after_the_check_is_not_followed(run, tmp_path, monkeypatch):

@@ -39,6 +39,7 @@ from tokenmill.executors.backends.slurm.user_settings import with_user_secrets
 from tokenmill.executors.backends.torchrun import TorchrunExecutor
 from tokenmill.executors.control.controller import check_kind, hand_over, leave_gate
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.executors.inputs.task_limit import describe_task_limits
@@ -133,6 +134,7 @@ def start_run(
         check_targets(run_dir, telling, executor, worker.redactor() | recipe_redactor(loaded))
         show_plan(output, loaded, run_dir, executor, manner.hardware)
         return
+    confirm_run(run_dir)
     loaded = with_tracking(loaded, site_of(executor), run_dir)
     check_estimates(estimates)
     _print_outlook(loaded, estimates, output)
@@ -250,6 +252,7 @@ def drive_run(
     work: DriverArguments, run_dir: str, placement: PlacementOptions, telling: NotifyOptions, output: Output
 ) -> None:
     """Drive a run with progress on stderr; the report is written even if a job failed."""
+    confirm_run(run_dir)
     targets = [*(telling.notify or ()), *site_of(work.executor).notify]
     declared = recipe_redactor(work.recipe, targets)
     hide_in_streams(declared.text)

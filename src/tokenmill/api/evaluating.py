@@ -89,7 +89,7 @@ def evaluate(
         given["chat_template_kwargs"] = json.dumps(dict(given["chat_template_kwargs"]))
     if isinstance(given.get("lengths"), list | tuple):
         given["lengths"] = [str(length) for length in given["lengths"]]
-    with called_from_python(_WHERE):
+    with called_from_python(_WHERE, trust_run=options.get("trust_run", False)):
         return score_models(
             name_models(_model_texts(models)),
             build_options(BenchmarkOptions, given, _WHERE),

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Self
 import typer
 
 from tokenmill import config, recipes, storage
-from tokenmill.api.placement import PlacementOptions, load_placement, site_of
+from tokenmill.api.placement import PlacementOptions, read_placement, site_of
 from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, JobError, TokenmillError
@@ -170,7 +170,7 @@ def _open_outboxes(
 def open_saved_outboxes(run_url: str, redactor: Redactor, warn: Callable[[str], None]) -> list["Outbox"]:
     """Outboxes of the targets that a run has saved, and of its site's; ``warn`` names the unusable ones."""
     site = Site(name="")
-    if site_file := load_placement(run_url, PlacementOptions()).site:
+    if site_file := read_placement(run_url, PlacementOptions()).site:
         try:
             site = recipes.load_site(site_file)
         except TokenmillError as error:

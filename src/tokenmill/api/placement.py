@@ -21,6 +21,7 @@ from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.backends.slurm.user_settings import with_user_settings
 from tokenmill.executors.backends.torchrun import TorchrunExecutor
+from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.frozen.updates import restart_frozen
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.secrets import Redactor
@@ -191,6 +192,14 @@ def _site_copy(run_dir: str, site: str) -> str:
 
 
 def load_placement(run_dir: str, placement: PlacementOptions) -> PlacementOptions:
+    """As ``read_placement``, for a command that makes the executor, and so imports a custom one."""
+    chosen = read_placement(run_dir, placement)
+    if "." in chosen.executor and not placement.executor:
+        confirm_run(run_dir)
+    return chosen
+
+
+def read_placement(run_dir: str, placement: PlacementOptions) -> PlacementOptions:
     """Saved options, overridden by the given ones; ``--executor`` discards the saved ones."""
     if placement.executor or not storage.exists(_placement_url(run_dir)):
         return placement

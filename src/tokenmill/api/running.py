@@ -22,6 +22,7 @@ from tokenmill.api.plan_view import RunPlan, load_for_plan, show_plan
 from tokenmill.api.runs import Run
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.backends.main_module import without_main_module
+from tokenmill.executors.control.trust import trust_scope
 from tokenmill.executors.inputs.cache import cached_listings
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.secrets.streams import filtered_streams
@@ -44,6 +45,7 @@ class DriverKeywords(PlacementKeywords, total=False):
     controller: str
     notify: str | Sequence[str]
     prometheus: PathLike
+    trust_run: bool
 
 
 class PlanKeywords(PlacementKeywords, total=False):
@@ -89,7 +91,7 @@ def run(
     telling = build_options(NotifyOptions, options, where)
     output = output_of_function(quiet=quiet)
     folder = path_text(run_dir, "run_dir")
-    with called_from_python(where):
+    with called_from_python(where, trust_run=options.get("trust_run", False)):
         work = load_run(path_text(recipe, "recipe"), folder, _texts(overrides, sweep), manner, output)
         _refuse_main_module(work.recipe, placement)
         start_run(work, manner, placement, telling, output)
@@ -126,14 +128,19 @@ def plan(
 
 
 @contextlib.contextmanager
-def called_from_python(where: str) -> Iterator[None]:
+def called_from_python(where: str, *, trust_run: bool = False) -> Iterator[None]:
     """List each input once, keep the caller's script out of workers, and let no job end the caller.
 
     Raises:
         JobError: code of the user, which this process has imported or run, has called ``sys.exit``.
     """
     try:
-        with cached_listings(), without_main_module(), filtered_streams():
+        with (
+            cached_listings(),
+            without_main_module(),
+            trust_scope(is_trusted=trust_run is True),
+            filtered_streams(),
+        ):
             yield
     except SystemExit as error:
         frame = traceback.extract_tb(error.__traceback__)[-1]

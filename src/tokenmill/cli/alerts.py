@@ -10,6 +10,7 @@ from tokenmill import storage
 from tokenmill.api.notifications import Warnings, open_saved_outboxes
 from tokenmill.api.placement import redactor_of
 from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.events import Event
 from tokenmill.executors.run_state import read_run
 from tokenmill.html.units import moment
@@ -31,6 +32,8 @@ def alerts(
 ) -> None:
     """List the events of a run: restarts, stalls, loss spikes, excluded nodes, little disk."""
     read_run(run_dir)
+    if send:
+        confirm_run(run_dir)
     run_url = storage.absolute(run_dir)
     redactor = redactor_of(run_url)
     warn = Warnings(redactor)

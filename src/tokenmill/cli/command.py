@@ -18,6 +18,7 @@ from tokenmill.api.stream_encoding import escape_symbols
 from tokenmill.commit import find_commit
 from tokenmill.environment import variables
 from tokenmill.errors import TokenmillError
+from tokenmill.executors.control.trust import TRUST_OPTION, trust_scope
 from tokenmill.executors.inputs.cache import cached_listings
 from tokenmill.executors.secrets import Redactor, secret_values
 from tokenmill.executors.secrets.declared import build_redactor, run_redactor
@@ -35,6 +36,16 @@ __all__ = [
     "show_errors",
 ]
 
+_OTHER_USERS_OF_RUNS = ("alerts", "attach", "doctor", "serve", "status", "sync")
+"""Commands that may reach ``confirm_run``, besides those that have the options of an executor."""
+_TRUST_PARAMETER = inspect.Parameter(
+    "trust_run",
+    inspect.Parameter.KEYWORD_ONLY,
+    default=False,
+    annotation=Annotated[
+        bool, typer.Option(TRUST_OPTION, help="Do not ask before using the code of another account's run.")
+    ],
+)
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -63,14 +74,17 @@ def command(function: Callable[..., None], group: typer.Typer = app) -> Callable
             )
             for item in fields(cls)
         ]
+    if "placement" in groups or function.__name__ in _OTHER_USERS_OF_RUNS:
+        flat.append(_TRUST_PARAMETER)
 
     def wrapper(**values: Any) -> None:
+        is_trusted = values.pop(_TRUST_PARAMETER.name, False)
         arguments = dict(values)
         for key, cls in groups.items():
             values[key] = cls(**{item.name: values.pop(item.name) for item in fields(cls)})
         if values["output"].json or values["output"].quiet:
             escape_symbols()
-        with show_errors(values["output"].debug), cached_listings():
+        with show_errors(values["output"].debug), cached_listings(), trust_scope(is_trusted=is_trusted):
             _hide_secrets(arguments)
             try:
                 function(**values)

@@ -29,6 +29,7 @@ from tokenmill.executors.backends.capabilities import HasSite
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor, launches_of
@@ -116,6 +117,7 @@ def _examine(
             watcher = Watcher(run_dir)
         display.tick(statuses, watcher.poll(statuses) if display.wants_views and watcher.is_due() else None)
 
+    confirm_run(run_dir)  # before the display takes the terminal
     old_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         with contextlib.redirect_stdout(sys.stderr), progress(silent=output.quiet or output.json) as display:

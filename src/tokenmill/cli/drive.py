@@ -15,6 +15,7 @@ from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
 from tokenmill.environment import variable
 from tokenmill.errors import IdentityError
 from tokenmill.executors.control.controller import check_kind, hand_over, with_standby
+from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.run_state import driver_of, read_run
 
 __all__: list[str] = []
@@ -33,6 +34,7 @@ def drive(
     output: Output,
 ) -> None:
     """Continue a run whose driver has ended; controller jobs run this command."""
+    confirm_run(run_dir)
     placement = load_placement(run_dir, placement)
     use_frozen_code(run_dir, placement, "drive")
     run = read_run(run_dir)

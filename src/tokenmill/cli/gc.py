@@ -10,6 +10,7 @@ from tokenmill import recipes, storage
 from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.quota.intermediates import with_release
 from tokenmill.executors.quota.release import ReleasedPort, release_ports
 from tokenmill.executors.quota.removal import LeftFile, collect_left
@@ -41,6 +42,7 @@ def gc(
     executor = make_executor(load_placement(run_dir, placement))
     with collect_left() as left:
         if release:  # first: under a full quota it makes room for the archives
+            confirm_run(run_dir)  # the entries are imported
             jobs = with_release(recipes.recipe_of_run(run["recipe"], storage.join(run_dir, "run.json"))).jobs
             released = release_ports(run_dir, jobs, dry_run=dry_run)
             for each in () if dry_run else released:

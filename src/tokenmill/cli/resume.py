@@ -34,6 +34,7 @@ from tokenmill.cli.command import (
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.executors.backends.capabilities import FreezesCode
 from tokenmill.executors.control.controller import check_kind
+from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.quota.intermediates import with_release
@@ -69,6 +70,7 @@ def resume(
     output: Output,
 ) -> None:
     """Continue a run and retry failed shards, with the values, executor and frozen code that it last had."""
+    confirm_run(run_dir)
     given = asdict(placement)
     update_code = given.pop("update_code", False)  # it is not saved for later commands
     overrides = given.pop("overrides", None) or ()

@@ -13,6 +13,7 @@ from tokenmill.api.runs import Run
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.analysis.tracking import record_of_results
+from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.operations.tables import print_table
@@ -43,6 +44,7 @@ def sync(
 ) -> None:
     """Send W&B, TensorBoard, MLflow or trackio the steps and scores of a run that they lack."""
     run = Run(run_dir)
+    confirm_run(run_dir)  # it names the servers that get this user's keys
     changes = dict(map(_parse_change, overrides or ()))
     statuses = run.jobs.values()
     has_own = any(own_trackers(JobFolder(status.folder).job) for status in statuses)

@@ -32,18 +32,15 @@ scheduler reports.
 
 import contextlib
 import json
-import os
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import asdict
 from functools import cached_property
-from pathlib import Path
 from typing import Any
 
 import tokenmill
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, StorageError, VersionError
 from tokenmill.executors.commits import Commits, merge_commits
-from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.failures import quarantine_reason
 from tokenmill.executors.inputs.listing import files_of_paths
 from tokenmill.executors.job import Job, Resources, Sharding, Tolerance
@@ -54,7 +51,7 @@ from tokenmill.executors.quota.folding import Folding, folded_heartbeats, remove
 from tokenmill.executors.quota.layout import PER_GROUP, FileLayout, is_reference, number_of, resolve
 from tokenmill.executors.quota.marks import end_restoring, refuse_released
 from tokenmill.executors.quota.release import release_ready
-from tokenmill.executors.quota.removal import Remover
+from tokenmill.executors.quota.removal import Remover, withdraw_progress
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.sources import Source, digest_of, files_of_parts, recorded_source
 
@@ -225,27 +222,11 @@ class JobFolder:
             is_same = load_header(old).get("inputs") == inputs
         for info in () if is_same else storage.list_files(self.at("progress")):
             if not storage.exists(self.at("plan.jsonl")):  # another worker may be ahead of this one
-                self._withdraw_progress(info.url, inputs)
+                withdraw_progress(self.url, info.url, f"withdrawn/progress-before-{inputs[:10]}")
         for commit in list(self.commits()):  # another worker may have committed under the new plan already
             referred = {self.at(each["path"]) for each in commit["outputs"] if is_reference(each["path"])}
             if not referred <= urls or not (is_same or commit.get("inputs") == inputs):
                 self.withdraw_commit(commit["shard"])
-
-    def _withdraw_progress(self, url: str, inputs: str) -> None:
-        """Move a file from ``progress`` to ``withdrawn``: it may have cost weeks, or be the user's own."""
-        if not storage.is_local(url):  # object stores cannot rename
-            storage.remove(url)
-            return
-        progress = storage.local_path(self.at("progress"))
-        name = Path(os.path.relpath(url, progress))
-        if links := [above for above in name.parents if (progress / above).is_symlink()]:
-            name = links[-1]  # what is behind it stays where it is
-            text = f"the link {progress / name} is withdrawn, as the inputs have changed; its files stay"
-            record_event(self.run_url, Event(kind="low_disk", job=self.job.name, text=text, key=text))
-        kept = storage.local_path(self.at("withdrawn", f"progress-before-{inputs[:10]}"))
-        if os.path.lexists(progress / name):
-            with contextlib.suppress(FileNotFoundError):  # another rank has moved it
-                os.renames(progress / name, kept / name)
 
     @cached_property
     def _plan_header(self) -> dict[str, Any]:

@@ -274,7 +274,7 @@ def show_gpus(ids: Sequence[str]) -> None:
 
 def redirect_output(path: str) -> None:
     """Append this process's standard output and error to a file."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o644)
     os.dup2(descriptor, 1)
     os.dup2(descriptor, 2)
 

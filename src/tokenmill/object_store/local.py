@@ -37,14 +37,14 @@ def unlink(path: str) -> None:
         lookup.retried(os.unlink, path)
 
 
-def create(path: str) -> int:
+def create(path: str, mode: int = 0o666) -> int:
     """Descriptor of a new file for writing; a missing folder is created."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     try:
-        descriptor = os.open(path, flags, 0o666)
+        descriptor = os.open(path, flags, mode)
     except FileNotFoundError:
         sharing.make_folders(os.path.dirname(path))
-        descriptor = os.open(path, flags, 0o666)
+        descriptor = os.open(path, flags, mode)
     sharing.share_file(descriptor, path)
     return descriptor
 
@@ -55,7 +55,7 @@ def write_partial(path: str, data: bytes, durable: bool) -> str:
     start = path.rfind("/") + 1
     partial = f"{path[:start]}.{path[start : start + 100]}.{os.urandom(6).hex()}.partial"
     try:
-        descriptor = create(partial)
+        descriptor = create(partial, sharing.choose_mode(path))
         try:
             left = memoryview(data)
             while left:

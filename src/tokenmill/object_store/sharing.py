@@ -8,6 +8,7 @@ import contextlib
 import grp
 import os
 import pwd
+import re
 import shlex
 import stat
 
@@ -17,6 +18,17 @@ __all__ = ["make_folders", "missing_permission", "share", "share_file", "user_na
 
 _MARK = ".shared-with-group"
 _FOLDER_BITS = stat.S_IRWXG | stat.S_ISGID
+_NAMES_CODE = re.compile(
+    r"/((run|placement|telling|command)\.json|job\.yaml|(code|code/site|container)/[^/]+)$"
+)
+
+
+def choose_mode(path: str) -> int:
+    """Return the mode of a new file, before the umask.
+
+    A record that names code can only be replaced, so that its owner is its author; see ``control.trust``.
+    """
+    return 0o644 if _NAMES_CODE.search(path) else 0o666
 
 
 def _is_open_to_group(mode: int) -> bool:
@@ -91,7 +103,9 @@ def missing_permission(path: str) -> str:
         group = grp.getgrgid(found.st_gid).gr_name
     except KeyError:
         group = str(found.st_gid)
+    quoted = shlex.quote(folder)
     return (
         f"{folder} is {stat.filemode(found.st_mode)} with group {group}; {user_name(found.st_uid)} can open "
-        f"it to that group with chmod -R g+rwX {shlex.quote(folder)}, or the same for the whole run folder"
+        f"it to that group with chmod -R g+rX {quoted} && find {quoted} -type d -exec chmod g+w {{}} +, "
+        "or the same for the whole run folder. The group can then change the code that the run executes"
     )

@@ -33,8 +33,9 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.control.postmortem import is_classified
+from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.ledger import FORMAT, JobFolder
 from tokenmill.executors.quota.marks import was_restored
 from tokenmill.executors.quota.release import references_of
 from tokenmill.executors.quota.removal import CHECKPOINT_FILE, FOREIGN, JOB_FILE, Remover
@@ -130,6 +131,8 @@ def _is_large(folder: JobFolder) -> bool:
 
 def _fold(folder: JobFolder, live: set[str]) -> None:
     if not set(folder.launch_order()) & live and Remover(folder.url).is_inside():
+        if folder.record["format"] != FORMAT:  # the job's record becomes this user's, and would pass as such
+            confirm_run(folder.run_url)
         folder.upgrade()
         is_complete = storage.exists(folder.at("manifest.json"))
         folder.folding.fold(folder.num_shards() or 0, is_complete=is_complete, has_ended=True)

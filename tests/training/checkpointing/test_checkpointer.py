@@ -99,6 +99,19 @@ def test_a_run_may_be_divided_otherwise_by_its_next_attempt(tmp_path: Path, inpu
         assert (opened.read(name) - want).abs().max() <= 1e-10 * want.abs().max(), name
 
 
+def test_a_training_saves_and_resumes_behind_a_link(tmp_path: Path, inputs: Inputs) -> None:
+    job = tmp_path / "run/jobs/train-0123456789"
+    job.mkdir(parents=True)
+    (tmp_path / "disk/step-000002").mkdir(parents=True)
+    (tmp_path / "disk/step-000002/shard-00000.safetensors").write_text("of a failed save")
+    (job / "progress").symlink_to(tmp_path / "disk")
+    one(job, inputs, stop_after=3)
+    one(job, inputs)
+    assert steps(job) == [2, 3, 4, 6]
+    assert set(files(job, 6)) == {"index.json", "shard-00000.safetensors"}
+    assert len(list(tmp_path.glob("run/events/low_disk-*"))) == 1
+
+
 def test_a_checkpoint_of_another_run_is_refused(tmp_path: Path, inputs: Inputs) -> None:
     one(tmp_path, inputs, stop_after=2)
     with pytest.raises(IdentityError, match="another config"):

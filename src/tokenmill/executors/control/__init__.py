@@ -6,6 +6,7 @@ controller   a driver as a job of the cluster
 postmortem   why a launch ended, and the resources of the next
 forecast     expected sizes of jobs; widths turns them into tasks, time and memory
 preview      the dry run
+trust        the notice and the question before another account's records are used
 """
 
 __all__: list[str] = []

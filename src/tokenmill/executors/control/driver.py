@@ -41,6 +41,7 @@ from tokenmill.executors.control.postmortem import (
     next_resources,
 )
 from tokenmill.executors.control.preparation import prepare_run
+from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.frozen.updates import prepare_code, resume_command
 from tokenmill.executors.graph import Node, lay_out, refuse_foreign
 from tokenmill.executors.job import Recipe, Resources
@@ -99,7 +100,7 @@ def run_recipe(
     Raises:
         JobError: a job failed.
         SubmissionError: the scheduler will not run a job; the others have continued.
-        IdentityError: the folder holds something else.
+        IdentityError: the folder holds something else, or another account's run that is not trusted.
     """
     run_url = storage.absolute(run_url)
     if detach and not executor.queues:
@@ -107,6 +108,7 @@ def run_recipe(
             "only the slurm executor, or another that queues, can be left alone",
             got=f"--detach with {executor.name}",
         )
+    confirm_run(run_url)
     nodes = lay_out(recipe, run_url)
     refuse_foreign(recipe, run_url)
     with lock_run(run_url, is_brief=detach) as lock:

@@ -21,6 +21,7 @@ from tokenmill.errors import TokenmillError
 from tokenmill.executors import worker
 from tokenmill.executors.backends.capabilities import FreezesCode
 from tokenmill.executors.changes import describe_changes, record_modules, warn_of_changed_modules
+from tokenmill.executors.control.trust import CONFIRMED_VARIABLE, TRUST_OPTION, confirm_run
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.frozen.archives import PACKAGE, archive_name, tokenmill_files
 from tokenmill.executors.frozen.loader import active_snapshot
@@ -175,8 +176,11 @@ def restart_frozen(run_url: str, command: str, options: Sequence[str] = ()) -> N
             f"For today's code: tokenmill resume {shlex.quote(run_url)} --update-code",
             file=sys.stderr,
         )
+    confirm_run(run_url)
     sys.stdout.flush()
     sys.stderr.flush()
     variables = worker.variables() | {"PYTHONPATH": worker.python_path(path)}
-    words = python_command("-u", "-m", "tokenmill.cli", *sys.argv[1:], *options)
+    variables[CONFIRMED_VARIABLE] = os.path.realpath(storage.absolute(run_url))
+    arguments = [word for word in sys.argv[1:] if word != TRUST_OPTION]  # earlier releases do not know it
+    words = python_command("-u", "-m", "tokenmill.cli", *arguments, *options)
     os.execve(sys.executable, words, variables)  # noqa: S606

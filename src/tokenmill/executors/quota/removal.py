@@ -19,6 +19,7 @@ import stat
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
+from pathlib import Path
 
 from tokenmill import storage
 from tokenmill.executors.events import Event, record_event
@@ -206,3 +207,27 @@ class Remover:
                     os.unlink(entry.name, dir_fd=descriptor)
                 elif self._names.fullmatch(path) or not entry.name.startswith("."):
                     self.remove(path)  # other hidden files are a writer's, or NFS's for an open file
+
+
+def withdraw_progress(job_url: str, url: str, target: str) -> None:
+    """Move a file from a job's ``progress`` to its folder ``target``; of one behind a link, only the link.
+
+    It is kept since it may have cost weeks, and since an entry's files cannot be distinguished from a user's.
+    """
+    if not storage.is_local(url):  # object stores cannot rename
+        storage.remove(url)
+        return
+    job = storage.local_path(job_url)
+    progress = job / "progress"
+    name = Path(os.path.relpath(url, progress))
+    if links := [above for above in name.parents if (progress / above).is_symlink()]:
+        name = links[-1]
+        text = (
+            f"the job's inputs have changed, so the link {progress / name} is moved to {job / target}. "
+            "The files behind it stay, and new ones are written to the run's own disk"
+        )
+        _log.warning("%s", text)
+        record_event(job_url.rpartition("/jobs/")[0], Event(kind="low_disk", text=text, key=text))
+    if os.path.lexists(progress / name):
+        with contextlib.suppress(FileNotFoundError):  # another rank has moved it
+            os.renames(progress / name, job / target / name)

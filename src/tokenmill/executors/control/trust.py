@@ -1,0 +1,208 @@
+"""The notice, and at a terminal the question, before a command acts on records of another account.
+
+A run's records name code to import, shell lines, files of secrets and places to write to. A command that
+continues the run does all that with the rights of its user. Records are replaced and never changed in place,
+so a file's owner is its author, also in the user's own run. Object stores have no owners, and get no check.
+"""
+
+import contextlib
+import grp
+import os
+import re
+import shlex
+import stat
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.environment import variable
+from tokenmill.errors import IdentityError, TokenmillError
+from tokenmill.object_store.sharing import user_name
+
+__all__: list[str] = []
+
+TRUST_OPTION = "--trust-run"
+CONFIRMED_VARIABLE = "TOKENMILL_CONFIRMED_RUN"
+"""The run for which a command has given the notice, before it started again under the frozen code."""
+_RECORDS = ("run.json", "placement.json", "telling.json", "command.json", "code", "container", "jobs")
+_INNER_RECORDS = ("code/*", "code/site/*", "container/*", "jobs/*/job.yaml")
+_CODE_KEYS = ("entry", "kind", "function", "factory", "tools", "allow_modules")
+_DOTTED_NAME = re.compile(r"(?!tokenmill\.)\w+([.:]\w+)+")
+_MAX_SHOWN = 3
+
+
+@dataclass(kw_only=True)
+class _Scope:
+    is_trusted: bool = False
+    confirmed: set[str] = field(default_factory=set)
+
+
+_scope: ContextVar[_Scope | None] = ContextVar("trust_scope", default=None)
+
+
+@contextlib.contextmanager
+def trust_scope(*, is_trusted: bool) -> Iterator[None]:
+    """Enclose one command, which confirms each run once; ``is_trusted`` skips the question."""
+    token = _scope.set(_Scope(is_trusted=is_trusted))
+    try:
+        yield
+    finally:
+        _scope.reset(token)
+
+
+def confirm_run(run_url: str) -> None:
+    """If other accounts have written records of a run, say what those name, and at a terminal ask.
+
+    Raises:
+        IdentityError: the user has not agreed.
+    """
+    if not storage.is_local(run_url):
+        return
+    run = Path(os.path.realpath(storage.absolute(run_url)))
+    scope = _scope.get() or _Scope()
+    if str(run) in (*scope.confirmed, variable(CONFIRMED_VARIABLE)):
+        return
+    records = list(_stat_records(run))
+    authors: dict[int, list[str]] = {}
+    for name, status in records:
+        if status.st_uid != os.geteuid():
+            authors.setdefault(status.st_uid, []).append(name)
+    if authors:
+        notice = _build_notice(run, authors)
+        print(notice, file=sys.stderr, flush=True)
+        if not scope.is_trusted and _is_at_terminal() and not _ask(notice):
+            raise IdentityError(
+                "the run is not trusted, and nothing was done",
+                where=str(run),
+                fix=f"answer y, or add {TRUST_OPTION} (in Python: trust_run=True)",
+            )
+    elif writable := [name for name, status in records if _may_others_edit(status)]:
+        print(
+            f"warning: other accounts can edit {_abridge(writable)} unnoticed, and so run code as you. "
+            f"To prevent that: find {shlex.quote(str(run))} -type f -exec chmod go-w {{}} +",
+            file=sys.stderr,
+        )
+    scope.confirmed.add(str(run))
+
+
+def _stat_records(run: Path) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the files and folders that decide what is run; of a link, the link and its target."""
+    paths = [run / name for name in _RECORDS]
+    with contextlib.suppress(OSError):  # the command reports a folder that it cannot read
+        paths += sorted(path for pattern in _INNER_RECORDS for path in run.glob(pattern))
+    for path in paths:
+        with contextlib.suppress(OSError):
+            # NFS may remember the file that was replaced, until the name is opened.
+            os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW))
+        with contextlib.suppress(OSError):
+            yield str(path.relative_to(run)), path.lstat()
+            if path.is_symlink():
+                yield str(path.relative_to(run)), path.stat()
+
+
+def _may_others_edit(status: os.stat_result) -> bool:
+    if not stat.S_ISREG(status.st_mode) or not status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        return False
+    try:
+        group = grp.getgrgid(status.st_gid)
+    except KeyError:
+        return True
+    is_private_group = {group.gr_name, *group.gr_mem} == {user_name(status.st_uid)}
+    return bool(status.st_mode & stat.S_IWOTH) or not is_private_group
+
+
+def _build_notice(run: Path, authors: Mapping[int, Sequence[str]]) -> str:
+    who = "; ".join(f"{user_name(uid)} ({_abridge(names)})" for uid, names in authors.items())
+    lines = [f"warning: the run {run} has records of another account: {who}"]
+    lines.append(f"This command may run or use what they name, as {user_name(os.geteuid())}:")
+    for label, items in _list_uses(run).items():
+        if shown := list(dict.fromkeys(filter(None, items))):
+            lines.append(f"  {label}: {', '.join(shown)}")
+    # The records must not be able to rewrite the notice on the screen.
+    return "\n".join(line if line.isprintable() else repr(line)[1:-1] for line in lines)
+
+
+def _abridge(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _MAX_SHOWN} more" if len(names) > _MAX_SHOWN else ""
+    return ", ".join(names[:_MAX_SHOWN]) + more
+
+
+def _list_uses(run: Path) -> dict[str, list[str]]:
+    """Return what the records name, by kind; nothing is imported for this."""
+    record = _read_texts(run / "run.json")
+    jobs = [(keys, text) for keys, text in record if keys[:2] == ("recipe", "jobs")]
+    for path in sorted(run.glob("jobs/*/job.yaml")):  # workers read these, and not run.json
+        jobs += [(keys, text) for keys, text in _read_texts(path) if "sources" not in keys]
+    placement = _read_texts(run / "placement.json")
+    telling = _read_texts(run / "telling.json")
+    snapshots = _select(_read_texts(run / "code/current.json"), "snapshot")
+    names = [text for key in _CODE_KEYS for text in _select(jobs, key)]
+    places = [text for _, text in jobs if text.startswith(("/", "~", "../")) or "://" in text]
+    return {
+        "jobs": [text for keys, text in record if keys == ("jobs", "name")],
+        "custom code": [name for name in names if _DOTTED_NAME.fullmatch(name)],
+        "commands": [" ".join(dict.fromkeys(_select(jobs, "command")))],
+        "frozen code": [str(run / "code" / name) for name in snapshots],
+        "executor": _select(placement, "executor"),
+        "site, with its setup, programs, secrets and notifications": _select(placement, "site"),
+        "secrets": [text for keys, text in record if keys[:2] == ("recipe", "secrets")],
+        "notifications": [_without_secrets(text) for text in _select(telling, "notify")],
+        "metrics file": _select(telling, "prometheus"),
+        "trackers": [*_select(record, "trackers"), *map(_without_secrets, _select(record, "mlflow_uri"))],
+        "paths in configs": [_without_secrets(text) for text in (*places, *_select(jobs, "folder"))],
+    }
+
+
+_Texts = list[tuple[tuple[str, ...], str]]
+"""The strings of a record, each with the keys that lead to it."""
+
+
+def _read_texts(path: Path) -> _Texts:
+    try:
+        return _flatten(storage.read_json(str(path)), ()) if path.is_file() else []
+    except (TokenmillError, OSError):  # the command fails at the same record, with a better message
+        return []
+
+
+def _flatten(value: Any, keys: tuple[str, ...]) -> _Texts:
+    if isinstance(value, dict):
+        return [found for key, inner in value.items() for found in _flatten(inner, (*keys, key))]
+    if isinstance(value, list):
+        return [found for inner in value for found in _flatten(inner, keys)]
+    return [(keys, value)] if isinstance(value, str) else []
+
+
+def _select(texts: _Texts, key: str) -> list[str]:
+    return [text for keys, text in texts if keys[-1:] == (key,)]
+
+
+def _without_secrets(place: str) -> str:
+    """Return a place, but of a web address only the host, since the notice may go into a log.
+
+    >>> _without_secrets("https://me:word@example.org/hook?key=1"), _without_secrets("s3://bucket/a")
+    ('https://example.org', 's3://bucket/a')
+    """
+    return re.sub(r"(https?://)(?:[^/?#]*@)?([^/?#]*).*", r"\1\2", place)
+
+
+def _is_at_terminal() -> bool:
+    is_other_rank = bool(variable("TORCHELASTIC_RUN_ID")) and variable("RANK") != "0"  # it waits for rank 0
+    if not sys.stdin or not sys.stdin.isatty() or is_other_rank:
+        return False
+    try:
+        return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()  # a read would stop a job in the background
+    except OSError:  # it is not the controlling terminal, as under su -c
+        return True
+
+
+def _ask(notice: str) -> bool:
+    question = f"Continue? ({TRUST_OPTION} skips this question) [y/N] "
+    print(question, end="", file=sys.stderr, flush=True)
+    if not sys.stderr.isatty():  # or the command would seem to hang
+        with contextlib.suppress(OSError):
+            os.write(sys.stdin.fileno(), f"{notice}\n{question}".encode(errors="replace"))
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
