@@ -13,6 +13,7 @@ from tokenmill import recipes
 from tokenmill.api.used_weights import choose_run_dir
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, MissingExtraError
+from tokenmill.evaluation.grading import sandbox
 from tokenmill.evaluation.harness.catalog import task_names
 from tokenmill.evaluation.tasks.suites import SUITES
 
@@ -75,6 +76,22 @@ def test_models_side_by_side() -> None:
     assert sorted(Path("runs").rglob("*.log")) == logs != []
     ranked = invoke("evaluate", "leaderboard", "runs/step-same-piqa-gsm8k", "--quiet").stdout
     assert ranked.split() == ["same", "step"]
+
+
+def test_a_node_that_cannot_confine_programs(hub, monkeypatch) -> None:
+    def run(self, isolation, program):
+        if isolation == "limits":
+            return sandbox.ProgramResult(outcome="passed", isolation=isolation)
+        return sandbox.ProgramResult(outcome="refused", error="[Errno 1] denied", isolation=isolation)
+
+    monkeypatch.setattr(sandbox.Sandbox, "_run", run)
+    monkeypatch.setattr(sandbox, "_chosen", {})
+    row = {"task_id": "0", "prompt": "f = 1", "canonical_solution": "", "test": "", "entry_point": "f"}
+    publish_benchmark(hub, "humaneval", [row], [row])
+    words = ["evaluate", "plain", "--tasks", "humaneval", "--allow-code", "--max-new-tokens", 2]
+    words += ["--executor", "local"]
+    assert "Refuse that with --isolation confined" in " ".join(invoke(*words).stdout.split())
+    assert "cannot be run in the sandbox" in invoke(*words, "--isolation", "confined", code=1).stderr
 
 
 def test_replaced_weights_do_not_get_the_old_scores() -> None:
