@@ -1,13 +1,17 @@
 """Entries of blocklists as users write them, and the warning of a filter that had nothing to judge."""
 
+import json
+
 import pytest
 
+import tokenmill
 from tokenmill.data.document import Document
 from tokenmill.data.filters.c4_bad_words import C4BadWords, C4BadWordsConfig
 from tokenmill.data.filters.toxic_words import ToxicWords, ToxicWordsConfig
 from tokenmill.data.filters.url import Url, UrlConfig
 from tokenmill.data.list_entries import normalize_entry
 from tokenmill.errors import ConfigError
+from tokenmill.operations.results import print_results
 
 SITES = [
     *("Site.TEST", "*.site.test", ".site.test.", "https://site.test:443/", "site.test/*", '"site.test"'),
@@ -67,3 +71,51 @@ def test_word_lists_are_normalized_or_refused(tmp_path):
     assert C4BadWords(C4BadWordsConfig(lists={"en": str(path)})).judge(Document(id="a", text="böse Worte"))
     with pytest.raises(ConfigError, match="words, line 2"):
         ToxicWords(ToxicWordsConfig(list_path=str(path)))
+
+
+def run_two_shards(folder, second):
+    """Run the filters on a document without URL and licence, and on one with the fields ``second``."""
+    for name, fields in (("a", {}), ("b", second)):
+        (folder / f"{name}.jsonl").write_text(json.dumps({"text": "Some text.", **fields}) + "\n")
+    (folder / "recipe.yaml").write_text(f"""
+name: protected
+inputs: {{source: "{folder}/*.jsonl", sets: []}}
+jobs:
+  filter:
+    entry: tokenmill.data.pipeline.run
+    inputs: {{source: source}}
+    sharding: {{target_bytes: 30}}
+    config:
+      blocks: [{{kind: code_licence, keep_unknown: true}}, {{kind: url, urls: [a.test/dropped/x, b.test/y]}}]
+  items:
+    entry: tokenmill.data.decontaminate_jobs.run_index
+    inputs: {{items: sets}}
+    sharding: {{mode: whole}}
+  clean:
+    entry: tokenmill.data.decontaminate_jobs.run_filter
+    inputs: {{documents: filter.documents, index: items.index}}
+    sharding: {{over: documents}}
+""")
+    tokenmill.run(folder / "recipe.yaml", folder / "run", executor="local")
+    report = json.loads((folder / "run/report.json").read_text())
+    assert report["jobs"][0]["num_shards"] > 1
+    return report
+
+
+def test_filters_that_judged_nothing_warn_once(tmp_path, capsys):
+    report = run_two_shards(tmp_path, {})
+    capsys.readouterr()
+    print_results(report)
+    printed = " ".join(capsys.readouterr().out.split())
+    for block in ("code_licence", "url", "decontaminate"):
+        warning = f"The block {block} had nothing to judge, and kept 2 documents"
+        assert printed.count(warning) == 1
+        assert warning in (tmp_path / "run/report.html").read_text()
+
+
+def test_a_shard_with_nothing_to_judge_is_only_a_note(tmp_path):
+    report = run_two_shards(tmp_path, {"license": "MIT", "url": "https://a.test/dropped/x/1"})
+    rows = {figure["title"]: figure.get("rows") for figure in report["jobs"][0]["figures"]}
+    assert not any(title.startswith("Warnings") for title in rows)
+    assert "kept 1 of 2 documents" in rows["Unchecked documents in filter"][0][0]
+    assert rows["Blocklist hits in filter"] == [["b.test/y", "urls", 0], ["a.test/dropped/x", "urls", 1]]

@@ -28,6 +28,7 @@ from tokenmill.operations.goodput import AttemptHistory
 from tokenmill.operations.job_labels import state_of_run
 from tokenmill.operations.planning.budget import with_times
 from tokenmill.operations.report_page import html_page
+from tokenmill.operations.report_sections.protection import protection_figures
 from tokenmill.operations.sweep import summarise_sweep
 from tokenmill.operations.training_labels import collect_events
 from tokenmill.telemetry import Counters
@@ -152,6 +153,15 @@ def _recipe_inputs(job: Mapping[str, Any], inputs: Mapping[str, Any]) -> list[st
     return list(dict.fromkeys(name for name in job["inputs"].values() if name in inputs))
 
 
+def _list_figures(name: str, result: Mapping[str, Any], *, is_complete: bool) -> list[dict[str, Any]]:
+    """Return a job's figures and those of its counters; a warning of several shards or ranks is kept once."""
+    figures = [dict(figure) for figure in result["figures"]]
+    for figure in figures:
+        if figure.get("columns") == ["warning"]:
+            figure["rows"] = list({str(row): row for row in figure["rows"]}.values())
+    return figures + protection_figures(name, result["counters"], is_complete=is_complete)
+
+
 def _job(
     folder: JobFolder, status: JobStatus, attempts: Sequence[Mapping[str, Any]], usage: cost.Usage
 ) -> dict[str, Any]:
@@ -185,7 +195,7 @@ def _job(
         "usage": asdict(usage),
         "training": asdict(training) if training else None,
         "counters": result["counters"],
-        "figures": result["figures"],
+        "figures": _list_figures(job.name, result, is_complete=status.state == "complete"),
         "released": sorted(released_ports(folder.url)),
         "num_outputs": len(result["outputs"]),
         "output_bytes": sum(output["bytes"] for output in result["outputs"]),
