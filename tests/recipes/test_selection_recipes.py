@@ -10,8 +10,8 @@ import pytest
 import yaml
 
 from tokenmill import recipes
+from tokenmill.data.heldout import is_heldout
 from tokenmill.data.selection.upsample import UpsampleConfig
-from tokenmill.data.tokenize import is_heldout
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.report import collect
