@@ -9,14 +9,17 @@ own input.
 
 import contextlib
 import functools
+import re
 import sys
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+
+from tokenmill.native.memory import read_private_bytes, release_freed_memory
 
 __all__ = ["Encoded"]
 
@@ -25,6 +28,12 @@ _FOLDED = "\u017f\u212a"
 _SAFE, _UNSURE, _NOT_SEEN = range(3)
 _BLOCK_CHARACTERS = 1 << 20
 """Characters checked at a time; four bytes each."""
+_LETTERS = re.compile(r"[^\W\d_]*+")
+_MAX_CACHE_BYTES = 256 << 20
+"""Growth of the process at which the encoder is renewed: a quarter of what a tokenizing job asks for."""
+_MIN_CACHE_BYTES = 64 << 20
+_MAX_CACHE_BYTES_PER_CHARACTER = 2
+"""A cache that grows faster holds words that do not repeat, so it gets only the smaller budget."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,11 +109,48 @@ def is_fast_safe(text: str) -> bool:
     return True
 
 
-class FastEngine:
-    """Wrapper of a ``gigatoken`` tokenizer."""
+def has_huge_word(text: str) -> bool:
+    """Whether a text has a word of millions of letters, for each of which the fast encoder takes 25 bytes.
 
-    def __init__(self, encoder: Any) -> None:
+    A run of one letter does not count, since ``windows`` cannot divide it for every tokenizer.
+    """
+    if len(text) <= _BLOCK_CHARACTERS:
+        return False
+    for end in range(_BLOCK_CHARACTERS, len(text), _BLOCK_CHARACTERS):
+        start = end - _BLOCK_CHARACTERS
+        if _LETTERS.fullmatch(text, start, end) and text.count(text[start], start, end) < end - start:
+            return True
+    return False
+
+
+class FastEngine:
+    """Wrapper of a ``gigatoken`` tokenizer.
+
+    The package keeps every distinct word, and can neither report nor clear that cache. So the encoder is
+    replaced by the result of ``renew`` when the process has grown by a budget. That changes no id.
+    """
+
+    def __init__(self, encoder: Any, renew: Callable[[], Any] | None = None) -> None:
         self._encoder = encoder
+        self._renew = renew
+        self._start_budget()
+
+    def _start_budget(self) -> None:
+        self._base_bytes = read_private_bytes()
+        self._num_characters = 0
+        self._next_check = _BLOCK_CHARACTERS
+
+    def _limit_cache(self) -> None:
+        if self._renew is None or self._num_characters < self._next_check:
+            return
+        self._next_check = self._num_characters + _BLOCK_CHARACTERS
+        num_bytes = read_private_bytes()
+        self._base_bytes = min(self._base_bytes, num_bytes)
+        budget = max(_MIN_CACHE_BYTES, _MAX_CACHE_BYTES_PER_CHARACTER * self._num_characters)
+        if num_bytes - self._base_bytes > min(budget, _MAX_CACHE_BYTES):
+            self._encoder = self._renew()
+            release_freed_memory()  # or else the freed cache would count as the base of the next budget
+            self._start_budget()
 
     @classmethod
     def load(cls, tokenizer_json: bytes) -> "FastEngine | None":
@@ -115,13 +161,16 @@ class FastEngine:
 
             # Without its added tokens the encoder cannot match them in a text.
             plain = orjson.loads(tokenizer_json) | {"added_tokens": [], "truncation": None, "padding": None}
-            return cls(gigatoken.Tokenizer.from_json(orjson.dumps(plain).decode()))
+            make = functools.partial(gigatoken.Tokenizer.from_json, orjson.dumps(plain).decode())
+            return cls(make(), make)
         return None
 
     def encode(self, texts: Sequence[str]) -> Encoded:
         """Ids of texts, on the calling thread."""
         if not texts:
             return Encoded.of([])
+        self._limit_cache()
+        self._num_characters += sum(map(len, texts))
         layout = self._encoder.encode_batch(list(texts), parallel=False).layout
         offsets = np.asarray(layout.offsets, dtype=np.int64)
         ids = np.asarray(layout.content.data)[offsets[0] : offsets[-1]]

@@ -1,7 +1,7 @@
 """Byte-level BPE tokenizers (arXiv:1508.07909, section 3.2) in the file format of Hugging Face.
 
 Training and decoding use ``tokenizers``. Encoding uses ``gigatoken``, many times faster, if it agrees with
-``tokenizers`` on probe texts (see ``engine.py``); else ``tokenizers``.
+``tokenizers`` on probe texts (see ``engine.py``); else ``tokenizers`` (see ``windows.py``).
 """
 
 import hashlib
@@ -14,13 +14,15 @@ from types import MappingProxyType
 from typing import Any, Literal
 
 import numpy as np
+from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
 from tokenmill.object_store.git_lfs import refuse_pointer
-from tokenmill.tokens.engine import Encoded, FastEngine, is_fast_safe
+from tokenmill.tokens.engine import Encoded, FastEngine, has_huge_word, is_fast_safe
 from tokenmill.tokens.interruptible import interruptible
 from tokenmill.tokens.special import END_TOKEN, companions, read_special
+from tokenmill.tokens.windows import encode_in_windows, encode_texts
 from tokenmill.values import check_range
 
 __all__ = ["END_TOKEN", "MAX_TRAINED_WORD", "Tokenizer", "TrainOptions", "tokenizers_package", "train"]
@@ -178,20 +180,23 @@ class Tokenizer:
     def encode_flat(self, texts: Sequence[str]) -> Encoded:
         """Ids of several texts end to end, without end tokens; the same ids from either package."""
         if self._fast is None:
-            return Encoded.of(self._encode_exact(texts))
+            return Encoded.of(encode_texts(self._tokenizer, texts))
         return self._encode_fast(texts)
 
     def _encode_fast(self, texts: Sequence[str]) -> Encoded:
         assert self._fast is not None
         unsure = [
-            index for index, text in enumerate(texts) if not is_fast_safe(text) or self._has_added_token(text)
+            index
+            for index, text in enumerate(texts)
+            if not is_fast_safe(text) or self._has_added_token(text) or has_huge_word(text)
         ]
         if not unsure:
             return self._fast.encode(texts)
         left_out = set(unsure)
         fast = self._fast.encode(["" if index in left_out else text for index, text in enumerate(texts)])
         parts: list[Any] = [fast.text(index) for index in range(len(texts))]
-        for index, ids in zip(unsure, self._encode_exact([texts[index] for index in unsure]), strict=True):
+        slow = encode_texts(self._tokenizer, [texts[index] for index in unsure])
+        for index, ids in zip(unsure, slow, strict=True):
             parts[index] = ids
         return Encoded.of(parts)
 
@@ -201,8 +206,12 @@ class Tokenizer:
 
     def encode_spans(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
         """Ids of a text, and for each the characters [start, end) that it covers."""
-        encoding = self._tokenizer.encode(text, add_special_tokens=False)
-        return list(encoding.ids), list(encoding.offsets)
+        ids, starts, ends = encode_in_windows(self._tokenizer, text, with_spans=True).T.tolist()
+        return ids, list(zip(starts, ends, strict=True))
+
+    def find_token_ends(self, text: str) -> NDArray[np.int64]:
+        """[N] the ends of ``encode_spans``, without Python objects for each token."""
+        return encode_in_windows(self._tokenizer, text, with_spans=True)[:, 2].astype(np.int64)
 
     def decode(self, ids: Sequence[int], *, skip_special: bool = False) -> str:
         """Text of ids; bytes that are not UTF-8 become U+FFFD."""
@@ -216,6 +225,7 @@ class Tokenizer:
         return str(name)
 
     def _encode_exact(self, texts: Sequence[str]) -> list[list[int]]:
+        """Ids of whole texts by ``tokenizers``: the reference for checks."""
         encodings = self._tokenizer.encode_batch_fast(list(texts), add_special_tokens=False)
         return [list(encoding.ids) for encoding in encodings]
 

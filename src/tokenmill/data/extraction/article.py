@@ -14,12 +14,12 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
 from itertools import islice
 from typing import Any
 
 from tokenmill.data.extraction.prepare import prepare_html, protect_text, restore_text
 from tokenmill.data.extraction.tables import is_data, table_text
+from tokenmill.data.text.caching import cache_short
 from tokenmill.native import optional
 
 __all__: list[str] = []
@@ -233,7 +233,7 @@ def _is_hidden(element: Any) -> bool:
     return bool(style and _HIDDEN.search(style)) or element.get("hidden") is not None
 
 
-@lru_cache(_MAX_NAMES)
+@cache_short(_MAX_NAMES)
 def _is_unlikely_name(names: str) -> bool:
     return bool(_UNLIKELY.search(names) and not _LIKELY.search(names))
 
@@ -345,7 +345,7 @@ def class_points(element: Any) -> int:
     return sum(map(_points_of_name, filter(None, (element.get("class"), element.get("id")))))
 
 
-@lru_cache(_MAX_NAMES)
+@cache_short(_MAX_NAMES)
 def _points_of_name(name: str) -> int:
     return _CLASS_POINTS * (bool(_GOOD.search(name)) - bool(_BAD.search(name)))
 

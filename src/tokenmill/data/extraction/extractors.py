@@ -16,6 +16,7 @@ from tokenmill.data.extraction.fast.scan import NEWEST_VERSION
 from tokenmill.data.extraction.fast.text import main_text
 from tokenmill.data.extraction.prepare import prepare_html, restore_text
 from tokenmill.data.extraction.tables import without_layout
+from tokenmill.data.text.caching import MAX_CACHED_CHARACTERS
 from tokenmill.native import optional
 
 __all__ = ["Extractor", "fast"]
@@ -118,7 +119,9 @@ class Selection:
             kind = (element.tag, *map(element.get, names))
             is_match = cached.get(kind)
             if is_match is None:
-                is_match = cached[kind] = bool(self._matches(element))
+                is_match = bool(self._matches(element))
+                if sum(len(value) for value in kind if value) <= MAX_CACHED_CHARACTERS:
+                    cached[kind] = is_match
             if is_match:
                 selected.append(element)
         return selected

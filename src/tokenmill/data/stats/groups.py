@@ -1,12 +1,12 @@
 """Grouping of documents by domain, suffix or language."""
 
-import functools
 import ipaddress
 import re
 from typing import Literal
 from urllib.parse import urlsplit
 
 from tokenmill.data.document import Document
+from tokenmill.data.text.caching import cache_short
 
 __all__ = ["UNKNOWN", "Kind", "domain_of"]
 
@@ -16,7 +16,7 @@ _SECOND_LEVELS = re.compile("ac|co|com|edu|go|gob|gov|gouv|gv|ltd|me|mil|ne|net|
 """Labels below which a country's registry registers names, as in example.co.uk."""
 
 
-@functools.lru_cache(maxsize=1 << 16)
+@cache_short(1 << 16)
 def host_of(url: str) -> str:
     """Host of a URL in lower case without a leading www; empty if there is none.
 

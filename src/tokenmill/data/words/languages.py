@@ -10,6 +10,7 @@ import re
 import warnings
 from collections.abc import Callable, Iterable
 
+from tokenmill.data.text.caching import cache_short
 from tokenmill.data.words.rules import pieces
 from tokenmill.errors import ConfigError
 from tokenmill.native import optional
@@ -136,7 +137,7 @@ def _spacy(code: str) -> Segmenter:
             fix=f"{SPACY_PREFIX}xx takes its rules for any language",
         ) from error
 
-    @functools.lru_cache(maxsize=_MAX_SPACY_CHUNKS)
+    @cache_short(_MAX_SPACY_CHUNKS)
     def split(chunk: str) -> tuple[str, ...]:
         parts = pieces(chunk.encode("utf-8", "replace"))  # spaCy's time is quadratic in a chunk's length
         return tuple(token.text for part in parts for token in pipeline.tokenizer(part))

@@ -1,8 +1,9 @@
 """Memory of a process that computes on a CPU."""
 
-import contextlib
 import ctypes
 import sys
+
+from tokenmill.native.memory import release_freed_memory
 
 __all__ = ["keep_freed_memory", "release_freed_memory"]
 
@@ -25,9 +26,3 @@ def keep_freed_memory() -> bool:
         return False
     wanted = {_MMAP_THRESHOLD: _LARGE_BYTES, _TRIM_THRESHOLD: _LARGE_BYTES}
     return all(mallopt(option, ctypes.c_int(value)) == 1 for option, value in wanted.items())
-
-
-def release_freed_memory() -> None:
-    """Give the holes between live blocks back to the system, where glibc's malloc_trim(3) is there."""
-    with contextlib.suppress(OSError, AttributeError):
-        ctypes.CDLL(None).malloc_trim(0)

@@ -1,0 +1,26 @@
+"""A cache for functions of strings that come from documents, and so may have any length."""
+
+import functools
+from collections.abc import Callable
+from typing import TypeVar
+
+__all__: list[str] = []
+
+MAX_CACHED_CHARACTERS = 256
+"""Longer strings hardly repeat, and a cache that counts only its entries would fill the memory with them."""
+_Result = TypeVar("_Result")
+
+
+def cache_short(max_entries: int) -> Callable[[Callable[[str], _Result]], Callable[[str], _Result]]:
+    """Return a decorator like ``functools.lru_cache`` that does not keep long strings."""
+
+    def decorate(function: Callable[[str], _Result]) -> Callable[[str], _Result]:
+        cached = functools.lru_cache(max_entries)(function)
+
+        @functools.wraps(function)
+        def call(text: str) -> _Result:
+            return cached(text) if len(text) <= MAX_CACHED_CHARACTERS else function(text)
+
+        return call
+
+    return decorate
