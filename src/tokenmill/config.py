@@ -27,8 +27,9 @@ import json
 import numbers
 import os
 import re
+import reprlib
 import shlex
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -37,6 +38,7 @@ import yaml
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.values import Path, Place, build, load_entry, nearest, plain, unknown
+from tokenmill.yaml_limits import check_yaml_limits
 
 __all__ = [
     "Path",
@@ -95,7 +97,23 @@ def _construct_int(loader: _Loader, node: yaml.ScalarNode) -> int:
     return int(text, 16) if text.startswith("0x") else int(text)
 
 
-_Loader.add_constructor("tag:yaml.org,2002:int", _construct_int)
+def _add_scalar(name: str, construct: Callable[[Any, Any], Any]) -> None:
+    """Register a constructor; PyYAML's assume that the text fits, but a tag such as ``!!int`` forces any."""
+
+    def construct_checked(loader: _Loader, node: yaml.Node) -> Any:
+        try:
+            return construct(loader, node)
+        except (ValueError, LookupError, AttributeError, OverflowError) as error:
+            problem = f"{reprlib.repr(node.value)} is no {name}"
+            raise yaml.MarkedYAMLError(problem=problem, problem_mark=node.start_mark) from error
+
+    _Loader.add_constructor(f"tag:yaml.org,2002:{name}", construct_checked)
+
+
+_add_scalar("int", _construct_int)
+_add_scalar("float", _Loader.construct_yaml_float)
+_add_scalar("bool", _Loader.construct_yaml_bool)
+_add_scalar("timestamp", _Loader.construct_yaml_timestamp)
 
 
 def _check_keys(node: yaml.Node, path: Path, source: str, origins: dict[Path, str]) -> None:
@@ -130,10 +148,11 @@ def parse_yaml(text: str, source: str) -> Values:
     """Values of a YAML mapping; ``source`` names the text in errors.
 
     Raises:
-        ConfigError: not YAML, not a mapping, or a duplicate key.
+        ConfigError: not YAML, not a mapping, a duplicate key, or beyond ``yaml_limits``.
     """
     origins: dict[Path, str] = {}
     try:
+        check_yaml_limits(text)
         loader = _Loader(text)
         node = loader.get_single_node()
         if node is not None:
@@ -143,7 +162,7 @@ def parse_yaml(text: str, source: str) -> Values:
         mark = error.problem_mark
         where = f"{source} line {mark.line + 1}" if mark else source
         raise ConfigError("not valid YAML", where=where, got=error.problem or str(error)) from error
-    except yaml.YAMLError as error:
+    except (yaml.YAMLError, UnicodeError) as error:
         raise ConfigError("not valid YAML", where=source, got=str(error)) from error
     if not isinstance(mapping, dict):
         raise ConfigError(
@@ -303,7 +322,7 @@ def _index(items: list[Any], key: str, where: str) -> int:
     kinds = [item.get("kind") if isinstance(item, dict) else None for item in items]
     if kinds.count(key) == 1:
         return kinds.index(key)
-    if key.isdigit() and int(key) < len(items):
+    if key.isdecimal() and int(key) < len(items):
         return int(key)
     named = ", ".join(f"{index} ({kind})" if kind else str(index) for index, kind in enumerate(kinds))
     raise ConfigError("no such item", where=where, expected=named or "an item of an empty list", got=key)

@@ -55,7 +55,9 @@ class KernelFiles:
         types = [(str(kind), repr(kind)) for kind in getattr(sig, "args", sig)]
         versions = (self._numba.__version__, sys.implementation.cache_tag, sys.modules["numpy"].__version__)
         source = (function.__code__.co_firstlineno, _digest_of_file(self._source), cells)
-        variant = _hash(repr((types, codegen.magic_tuple(), versions, source)))
+        # Without these, NUMBA_BOUNDSCHECK=1 would load unchecked code, and leave slow code to later runs.
+        settings = (bool(self._numba.config.BOUNDSCHECK), repr(self._numba.config.OPT))
+        variant = _hash(repr((types, codegen.magic_tuple(), versions, source, settings)))
         return f"{function.__module__}.{function.__name__}-{self._place[0]}-{variant}.nbc"
 
     def load_overload(self, sig: Any, target_context: Any) -> Any:

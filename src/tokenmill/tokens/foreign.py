@@ -18,6 +18,7 @@ import io
 import struct
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from tokenize import TokenError
 from typing import Any
 
 import numpy as np
@@ -339,7 +340,16 @@ def _read_numpy_layout(url: str, file: RangedFile, head: bytes) -> IdLayout:
             shape, _, dtype = np.lib.format.read_array_header_1_0(stream)
         else:
             shape, _, dtype = np.lib.format.read_array_header_2_0(stream)
-    except ValueError as error:
+    # NumPy parses the header as Python code, and passes on whatever that raises.
+    except (
+        ValueError,
+        TypeError,
+        LookupError,
+        SyntaxError,
+        TokenError,
+        RecursionError,
+        MemoryError,
+    ) as error:
         fix = "copy the file again"
         raise FormatError("a .npy file has a damaged header", where=url, got=str(error), fix=fix) from error
     if len(shape) != 1 or dtype.kind not in "iu":

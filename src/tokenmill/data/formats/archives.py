@@ -35,11 +35,17 @@ class Headers:
 
     def __init__(self, head: bytes, encoding: str) -> None:
         self._values: dict[str, str] = {}
+        repeated: dict[str, list[str]] = {}
         for name, value in _FIELD.findall(head):
             key, text = name.strip().lower().decode("latin-1"), value.decode(encoding, "replace").strip()
             if "\n" in text:
                 text = " ".join(map(str.strip, text.split("\n")))
-            self._values[key] = f"{self._values[key]}, {text}" if key in self._values else text
+            if key in self._values:
+                repeated.setdefault(key, [self._values[key]]).append(text)
+            else:
+                self._values[key] = text
+        for key, texts in repeated.items():
+            self._values[key] = ", ".join(texts)
 
     def get(self, name: str, default: str = "") -> str:
         """The value of a field."""

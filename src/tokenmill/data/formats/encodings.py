@@ -126,16 +126,25 @@ def _is_possible(payload: bytes, name: str) -> bool:
     return num_high >= (_MIN_VALID + 1) * text.count("\ufffd")
 
 
+def _strip_markup(payload: bytes) -> bytes:
+    """A page with a space for each tag, reference, script and style; text after an unclosed script stays."""
+    for name in (b"script", b"style"):
+        # A space makes ordinary tags of those that are never closed, or each would be searched to the end.
+        last = max(0, payload.lower().rfind(b"</" + name))
+        payload = payload[:last] + re.sub(rb"<(?i:%s)\b" % name, b"< " + name, payload[last:])
+    return _MARKUP.sub(b" ", payload)
+
+
 def _is_latin(payload: bytes) -> bool:
     """Whether non-ASCII bytes occur singly, as in Western European text."""
-    runs = [len(run) for run in _HIGH_RUNS.findall(_MARKUP.sub(b" ", payload))]
+    runs = [len(run) for run in _HIGH_RUNS.findall(_strip_markup(payload))]
     return sum(length for length in runs if length >= _LONG_RUN) <= _MAX_LONG_SHARE * sum(runs)
 
 
 def _guess(payload: bytes) -> str:
     """Statistical guess that ignores the markup, which would resemble English."""
     encodings = optional("resiliparse.parse.encoding", "the encoding of HTML")
-    text = _MARKUP.sub(b" ", payload)[:_GUESS_BYTES]
+    text = _strip_markup(payload)[:_GUESS_BYTES]
     options = {"html5_compatible": False, "from_html_meta": False}  # with the first, Korean becomes UTF-8
     guess: str = encodings.detect_encoding(text, max_len=_GUESS_BYTES, **options) or _DEFAULT
     return _codec_name(guess) or (guess if guess == "cp949" else _DEFAULT)  # others are DOS's, not the web's

@@ -18,8 +18,10 @@ __all__: list[str] = []
 _decode = json.JSONDecoder(strict=False, parse_constant=lambda name: None).raw_decode
 _BETWEEN = re.compile("[\\s,\ufeff\x1e]*")
 _BETWEEN_ITEMS = re.compile("[\\s,\\[\\]\ufeff\x1e]*")
-_NEXT = re.compile(r"[\n,]\s*(?=\{\s*[\"}])")
+_NEXT = re.compile(r"[\n,][^\S\n]*+(?=\{\s*[\"}])")
 _PRETTY = re.compile(rb"\s*(\[|\{\s*\n)")
+_STRING_OR_COMMA = re.compile(r'("(?:[^"\\]++|\\.)*+"?)|,(?=\s*+[\]}])', re.DOTALL)
+_FIRST_CHARACTERS = 256
 _NEAR_END = 8
 """Length of the longest JSON literal: an error this close to the end may be due to truncation."""
 
@@ -38,8 +40,14 @@ def values_of(text: str) -> Iterator[tuple[int, Any]]:
         ValueError: invalid JSON follows.
     """
     offset = _end_of(_BETWEEN, text, 0)
+    parse: Callable[[str, int], tuple[Any, int]] = _decode
     while offset < len(text):
-        text, value, end = _value_at(text, offset)
+        try:
+            value, end = parse(text, offset)
+        except (json.JSONDecodeError, RecursionError):
+            # This holds for the rest too, because each error counts the lines of all the text before it.
+            parse = _parse_with_commas
+            value, end = parse(text, offset)
         yield offset, value
         offset = _end_of(_BETWEEN, text, end)
 
@@ -49,21 +57,34 @@ def _end_of(pattern: re.Pattern[str], text: str, offset: int) -> int:
     return match.end() if match else offset
 
 
-def _value_at(text: str, offset: int) -> tuple[str, Any, int]:
-    """The text with trailing commas blanked, the value at an offset, and its end; ValueError if invalid."""
+def _value_at(text: str, offset: int) -> tuple[Any, int]:
+    """The value at an offset, and its end; ValueError if it is invalid."""
+    try:
+        return _decode(text, offset)
+    except json.JSONDecodeError as error:
+        if not text.startswith((",", "]", "}"), error.pos):  # Python 3.13 points at the comma
+            raise
+    except RecursionError as error:
+        raise ValueError("nested too deeply") from error
+    return _parse_with_commas(text, offset)
+
+
+def _parse_with_commas(text: str, offset: int) -> tuple[Any, int]:
+    """``_value_at`` for a value with trailing commas, which are blanked in ever longer parts of the text."""
+    size = _FIRST_CHARACTERS
     while True:
+        part = _STRING_OR_COMMA.sub(lambda match: match[1] or " ", text[offset : offset + size])
+        is_all = offset + size >= len(text)
         try:
-            value, end = _decode(text, offset)
+            value, end = _decode(part)
+            if is_all or end < size:
+                return value, offset + end
         except json.JSONDecodeError as error:
-            comma = text.rfind(",", offset, error.pos + 1)
-            closing = text[comma + 1 : error.pos + 1].strip() if comma >= 0 else ""
-            if closing not in ("}", "]"):
-                raise
-            text = f"{text[:comma]} {text[comma + 1 :]}"  # same length, so offsets remain valid
+            if is_all or not _may_be_truncated(part, error):
+                raise json.JSONDecodeError(error.msg, text, offset + error.pos) from None
         except RecursionError as error:
             raise ValueError("nested too deeply") from error
-        else:
-            return text, value, end
+        size *= 4
 
 
 class _Window:
@@ -110,7 +131,7 @@ def values_in(
             offset = 0
             continue
         try:
-            window.text, value, end = _value_at(window.text, offset)
+            value, end = _value_at(window.text, offset)
             is_cut = end == len(window.text)  # a number may continue
         except ValueError as error:
             is_cut, end = _may_be_truncated(window.text, error), -1

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any, BinaryIO
 
 import orjson
@@ -26,6 +27,8 @@ def read_jsonl(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     Raises:
         InputError: no record of a file's first piece has the text key, and ``missing_column`` is ``stop``.
     """
+    if is_documents_file(file):
+        source = replace(source, is_writable=True)
     names: list[str] = []
     columns: dict[str, None] = {}
     no_text_yet = True
@@ -58,7 +61,10 @@ def records_of(file: BinaryIO, source: ReadContext) -> Iterator[Record]:
     elif source.is_first:
         whole = text.blocks(file)
         for position, value in values_in(whole, source.config.max_line_bytes, source.fault):
-            yield position, source.repair(value)
+            try:
+                yield position, source.repair(value)
+            except RecursionError:
+                source.fault("json", position, "nested too deeply")
 
 
 def _parse_lines(lines: Iterator[tuple[int, Line]], source: ReadContext) -> Iterator[Record]:
@@ -81,7 +87,7 @@ def _parse_leniently(line: bytes, position: int, source: ReadContext, error: str
             if not isinstance(value, dict):
                 raise ValueError("no object")  # the end of a line that was cut, for example
             yield position + offset, source.repair(value)
-    except ValueError:
+    except (ValueError, RecursionError):
         source.fault(why_not_json(line), f"text byte {position}", error)
 
 

@@ -6,10 +6,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
+import orjson
+
 from tokenmill.data.consent.signals import read_signals
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.characters import repair_strings
+from tokenmill.data.formats.metadata import make_writable
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Piece
 from tokenmill.values import added, check_range
@@ -112,6 +115,8 @@ class ReadContext:
     account: Account
     pdf_worker: "Worker | None" = None
     """Process for PDF files that all pieces share; without it, each file starts its own."""
+    is_writable: bool = False
+    """Whether tokenmill wrote the file, so that its metadata needs no check."""
 
     def whole(self) -> "ReadContext":
         """The same file to its end, for formats that cannot be split."""
@@ -145,13 +150,20 @@ class ReadContext:
         return repair_strings(value, self.config.encoding, self.account)
 
     def document(self, value: Any, position: int, place: str) -> Document | None:
-        """Consume a record's fields to build a document; None, and a count, if it has no text.
+        """Consume a record's fields to build a document; None, and a count, if it gives none.
 
         Args:
             value: parsed record.
             position: number unique in the file, in the order of the records.
             place: unit of the position, for messages.
         """
+        try:
+            return self._build_document(value, position, place)
+        except (orjson.JSONEncodeError, RecursionError) as error:
+            self.fault("value", f"{place} {position}", f"a value that cannot be written as JSON: {error}")
+            return None
+
+    def _build_document(self, value: Any, position: int, place: str) -> Document | None:
         config = self.config
         if type(value) is not dict:
             self.fault("no_object", f"{place} {position}", f"a {type(value).__name__}")
@@ -178,15 +190,16 @@ class ReadContext:
             metadata = {key: metadata[key] for key in config.metadata_keys if key in metadata}
         if identity in (None, "") or (type(identity) is float and math.isnan(identity)):
             identity = f"{self.piece.name}/{position}"
-        self.account.documents += 1
-        return Document(
+        document = Document(
             identity if type(identity) is str else str(identity),
             text,
             "" if url is None else str(url),
-            metadata,
+            make_writable(metadata) if metadata and not self.is_writable else metadata,
             self.piece.file_index,
             position,
         )
+        self.account.documents += 1
+        return document
 
     def _nested_text(self, value: dict[str, Any], text: Any, where: str) -> str | None:
         key = self.config.text_key

@@ -11,6 +11,7 @@ from tokenmill.data.filters.base import Tally
 from tokenmill.data.filters.fineweb2_languages import two_letter_codes
 from tokenmill.data.words.languages import LONGER_CODES
 from tokenmill.errors import InputError
+from tokenmill.yaml_limits import check_yaml_limits
 
 __all__ = ["LanguageCheck", "language_code", "languages_in", "languages_of_card", "model_card"]
 
@@ -37,8 +38,10 @@ def languages_of_card(path: Path) -> tuple[str, ...]:
 def languages_in(text: str) -> tuple[str, ...]:
     """Languages in the front matter of a model card; none if it names none, or ``multilingual``."""
     match = re.match(r"\s*---\s*\n(.*?)\n---", text, re.DOTALL)
+    header = match[1] if match else ""
     try:
-        values = yaml.load(match[1], yaml.BaseLoader) if match else None  # noqa: S506  strings: "no" is Norwegian
+        check_yaml_limits(header)
+        values = yaml.load(header, yaml.BaseLoader)  # noqa: S506  strings: "no" is Norwegian
     except yaml.YAMLError:
         return ()
     found = values.get("language") if isinstance(values, dict) else None

@@ -20,6 +20,7 @@ from tokenmill import paths, storage, values
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.inputs.options import InputOptions
 from tokenmill.object_store.hub import HubPath, HubStore, fixed_folder, is_listed
+from tokenmill.yaml_limits import check_yaml_limits
 
 __all__ = ["hub_files", "splits_by_name"]
 
@@ -99,10 +100,12 @@ def _configs_of(root: HubPath) -> dict[str, Mapping[str, Any]]:
         if not isinstance(error.__cause__, FileNotFoundError):
             raise
         match = None
+    header = match[1] if match else ""
     try:
-        configs = (yaml.safe_load(match[1] if match else "") or {}).get("configs") or [{}]
+        check_yaml_limits(header)
+        configs = (yaml.safe_load(header) or {}).get("configs") or [{}]
         return {str(config.get("config_name", "default")): config for config in configs}
-    except (yaml.YAMLError, AttributeError, TypeError) as error:
+    except (yaml.YAMLError, AttributeError, TypeError, ValueError, LookupError) as error:
         raise _bad_header(url, str(error)) from error
 
 

@@ -1,0 +1,60 @@
+"""Limits on the nesting and the aliases of a YAML text, checked before any value is built.
+
+Each line of aliases can multiply the size of the values, and deep nesting overflows the stack of PyYAML's
+loader in C. The parser's events show both in linear time.
+"""
+
+from dataclasses import dataclass
+from typing import Any
+
+import yaml
+
+__all__: list[str] = []
+
+MAX_DEPTH = 100
+_MIN_ALLOWED_VALUES = 100_000
+_MAX_VALUES_PER_CHARACTER = 10
+
+
+@dataclass(slots=True)
+class _Extent:
+    """The size of a list or a mapping with its aliases expanded."""
+
+    num_values: int = 1
+    depth: int = 1
+    is_open: bool = True
+
+
+def check_yaml_limits(text: str) -> None:
+    """Raise ``yaml.YAMLError`` if a text is no YAML, is nested too deeply, or its aliases expand too far."""
+    max_values = max(_MIN_ALLOWED_VALUES, _MAX_VALUES_PER_CHARACTER * len(text))
+    anchors: dict[str | None, _Extent] = {}
+    stack = [_Extent()]
+    for event in yaml.parse(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader)):
+        if isinstance(event, yaml.CollectionStartEvent):
+            stack.append(_Extent())
+            anchors[event.anchor] = stack[-1]
+        elif isinstance(event, yaml.CollectionEndEvent):
+            closed = stack.pop()
+            closed.is_open = False
+            _include(stack[-1], closed, event)
+        elif isinstance(event, yaml.AliasEvent) and event.anchor in anchors:
+            _include(stack[-1], anchors[event.anchor], event)
+        else:
+            stack[-1].num_values += 1
+            continue
+        if len(stack) + stack[-1].depth - 2 > MAX_DEPTH:
+            raise _refusal(f"lists and mappings are nested more than {MAX_DEPTH} deep", event)
+        if stack[-1].num_values > max_values:
+            raise _refusal(f"aliases expand to more than {max_values:,} values", event)
+
+
+def _include(outer: _Extent, inner: _Extent, event: Any) -> None:
+    if inner.is_open:
+        raise _refusal(f"the alias *{event.anchor} is inside the value that it names", event)
+    outer.num_values += inner.num_values
+    outer.depth = max(outer.depth, inner.depth + 1)
+
+
+def _refusal(problem: str, event: Any) -> yaml.MarkedYAMLError:
+    return yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
