@@ -38,7 +38,7 @@ import yaml
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.values import Path, Place, build, load_entry, nearest, plain, unknown
-from tokenmill.yaml_limits import check_yaml_limits
+from tokenmill.yaml_limits import MAX_DEPTH, check_yaml_limits
 
 __all__ = [
     "Path",
@@ -202,7 +202,7 @@ def parse_override(text: str) -> tuple[Path, Any]:
     """
     key, equals, value = text.partition("=")
     path = tuple(key.removesuffix("+").strip().split("."))
-    if not equals or not all(path):
+    if not equals or not all(path) or len(path) > MAX_DEPTH:
         raise ConfigError(
             "not an override", where=f"--set {text}", expected="KEY.KEY=VALUE", got=text, fix="see `--help`"
         )

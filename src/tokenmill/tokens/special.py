@@ -107,7 +107,7 @@ def read_special(
     # transformers writes a default of 2 into configs, even if that id is an ordinary token
     known = tokenizer.get_added_tokens_decoder()
     stops = tuple(each for each in _ids_of(ids.get("eos_token_id")) if each in known)
-    end = end_token or names.get("eos_token") or ""
+    end = end_token or str(names.get("eos_token") or "")
     if end or not stops:
         end_id = _id_of(tokenizer, end or _default_end(tokenizer, where), where, is_requested=bool(end_token))
     else:
@@ -124,7 +124,7 @@ def read_special(
     if not added and (gemma_begin := _find_gemma_begin(tokenizer, configs)) is not None:
         begin_id = gemma_begin
         added = (gemma_begin,)
-    template = _template(names.get("chat_template"), files.get(TEMPLATE_NAME))
+    template = _template(names.get("chat_template"), files.get(TEMPLATE_NAME), where)
     call_ends = [tokenizer.token_to_id(token) for token in _CALL_ENDS if token in template]
     return SpecialTokens(
         end_id=end_id,
@@ -154,11 +154,20 @@ def parse_companion(name: str, data: bytes, where: str) -> dict[str, Any]:
     """Parse a companion file; raises FormatError if it is not a JSON object."""
     try:
         value = json.loads(data)
-    except ValueError as error:
+        json.dumps(value, ensure_ascii=False).encode()  # half a surrogate pair could not be written again
+    except (ValueError, RecursionError) as error:
         raise FormatError("this is not JSON", where=f"{name} beside {where}", got=str(error)) from error
     if not isinstance(value, dict):
         raise FormatError(
             "this is not a JSON object", where=f"{name} beside {where}", got=type(value).__name__
+        )
+    templates = value.get("chat_template")
+    if isinstance(templates, list) and not all(isinstance(each, dict) for each in templates):
+        raise FormatError(
+            "a list of chat templates is damaged",
+            where=f"{name} beside {where}, chat_template",
+            expected="objects with a name and a template",
+            got=str(templates)[:100],
         )
     return value
 
@@ -214,17 +223,23 @@ def _added_begin(tokenizer: Any) -> tuple[int, ...]:
     return tuple(marked.ids[:num_before]) if len(marked.ids) > num_plain else ()
 
 
-def _template(value: Any, file: bytes | None) -> str:
+def _template(value: Any, file: bytes | None, where: str) -> str:
     """The template of a conversation; of several the one called default."""
     if file is not None:
-        return file.decode()
+        try:
+            return file.decode()
+        except UnicodeDecodeError as error:
+            place = f"{TEMPLATE_NAME} beside {where}"
+            raise FormatError(
+                "this is not UTF-8", where=place, got=str(error), fix="save it as UTF-8"
+            ) from error
     return _named(value, "default") if isinstance(value, list) else str(value or "")
 
 
 def _named(templates: Any, name: str) -> str:
     """The template of a name, if a model has a list of them."""
     listed = templates if isinstance(templates, list) else []
-    return str({each.get("name"): each.get("template") for each in listed}.get(name) or "")
+    return str({str(each.get("name")): each.get("template") for each in listed}.get(name) or "")
 
 
 def _description(value: Any) -> str:

@@ -26,14 +26,14 @@ WINDOW_CHARACTERS = 1 << 16
 _MARGINS_PER_WINDOW = 128
 """Each of the three parts of an overlap is at least one margin long."""
 _WINDOWS_PER_GROUP = 4
-"""Short texts are encoded together, on the package's threads, up to the size of this many windows."""
+"""Texts up to the size of this many windows are encoded whole and together, which is faster."""
 
 
 def encode_texts(backend: Any, texts: Sequence[str]) -> list[NDArray[np.uint32]]:
     """Return the ids that a ``tokenizers.Tokenizer`` gives each text, without special tokens."""
     ids = []
     for group in _group_texts(texts):
-        if len(group[0]) > WINDOW_CHARACTERS:
+        if len(group[0]) > _WINDOWS_PER_GROUP * WINDOW_CHARACTERS:
             ids.append(encode_in_windows(backend, group[0], with_spans=False)[:, 0])
         else:
             encodings = backend.encode_batch_fast(group, add_special_tokens=False)
@@ -47,13 +47,12 @@ def _group_texts(texts: Sequence[str]) -> Iterator[list[str]]:
     group: list[str] = []
     used = 0
     for text in texts:
-        size = len(text) if len(text) <= WINDOW_CHARACTERS else capacity + 1
-        if group and used + size > capacity:
+        if group and used + len(text) > capacity:
             yield group
             group = []
             used = 0
         group.append(text)
-        used += size
+        used += len(text)
     if group:
         yield group
 

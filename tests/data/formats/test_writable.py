@@ -1,0 +1,55 @@
+"""Whatever a reader admits can be written, and lenient parsing changes no text."""
+
+import json
+
+import pyarrow as pa
+import pytest
+from lib.fuzzing.documents import read_and_write
+from pyarrow import parquet
+
+from tokenmill.data.formats.archives import Headers
+from tokenmill.data.formats.encodings import decode_html
+
+
+def read(path, data):
+    return [json.loads(line) for line in read_and_write(path, data)]
+
+
+@pytest.mark.parametrize("form", [b"%s\n", b"[%s]"])
+@pytest.mark.parametrize(("odd", "repaired"), [(b"NaN", None), (b'"\\ud800"', "\ufffd"), (b"[1,]", [1])])
+def test_large_integers_are_read_as_in_a_strictly_valid_line(tmp_path, form, odd, repaired):
+    numbers = str([2**64 - 1, 2**64 + 1, -(2**63), -(2**63) - 1]).encode()
+    [alone] = read(tmp_path / "a.jsonl", b'{"text": "a", "n": %s}' % numbers)
+    [both] = read(tmp_path / "b.jsonl", form % (b'{"text": "a", "n": %s, "odd": %s}' % (numbers, odd)))
+    assert both["metadata"] == {**alone["metadata"], "odd": repaired}
+
+
+@pytest.mark.parametrize("form", [b"%s\n%s", b"[%s,\n%s]"])
+@pytest.mark.parametrize("inner", [b"1", b"NaN"])
+@pytest.mark.parametrize("depth", [252, 253, 600, 1020, 5000])
+def test_deep_nesting_costs_only_its_record(tmp_path, form, inner, depth):
+    deep = b'{"text": "deep", "a": %s}' % (b"[" * depth + inner + b"]" * depth)
+    texts = [each["text"] for each in read(tmp_path / "a.jsonl", form % (deep, b'{"text": "next"}'))]
+    assert texts == (["deep", "next"] if depth <= 252 else ["next"])
+
+
+def test_deep_nesting_in_a_column_costs_only_its_row(tmp_path):
+    path = tmp_path / "a.parquet"
+    parquet.write_table(pa.table({"text": ["deep", "next"], "metadata": ["[" * 300 + "]" * 300, "{}"]}), path)
+    assert [each["text"] for each in read(path, path.read_bytes())] == ["next"]
+
+
+def test_trailing_commas_go_and_those_in_strings_stay(tmp_path):
+    texts = ["a" * length + ',]\\",}🙂' for length in range(190, 270)]
+    records = [b'{"n": [1,], "text": %s, "m": [-Infinity, ],}' % json.dumps(text).encode() for text in texts]
+    for data in (b"".join(records), b"\n".join(records), b"[%s]" % b",".join(records)):
+        assert [each["text"] for each in read(tmp_path / "a.jsonl", data)] == texts
+
+
+def test_text_after_an_unclosed_script_still_decides_the_encoding():
+    page = '<script src="a.js"/><p>' + "Жители долины взвесили свой урожай в понедельник. " * 9
+    assert decode_html(page.encode("cp1251"), "iso-8859-1")[0] == page
+
+
+def test_repeated_headers_are_joined_in_order():
+    assert Headers(b"A: 1\r\nB: 2\r\na:\r\nA: 3\r\n", "latin-1").get("a") == "1, , 3"

@@ -1,0 +1,45 @@
+"""YAML that would take endless time or memory, or raise a raw exception, is refused with its line."""
+
+import pytest
+
+from tokenmill import config
+from tokenmill.data.trained.model_languages import languages_in
+from tokenmill.errors import ConfigError
+
+
+def chain(form, length):
+    lines = [f"a{n + 1}: &a{n + 1} {form.replace('*', f'*a{n}')}\n" for n in range(length)]
+    return "a0: &a0 {b: 1}\n" + "".join(lines)
+
+
+REFUSED = {
+    "aliases": (chain("[*, *, *]", 30), "aliases expand"),
+    "merges": (chain("{<<: [*, *, *]}", 30), "aliases expand"),
+    "deep_aliases": (chain("[*]", 200), "nested more than 100"),
+    "deep": ("a: " + "[" * 100_000, "nested more than 100"),
+    "recursive": ("a: &a [1, {b: *a}]", r"\*a is inside"),
+    **{tag: (f"a: !!{tag} x", f"'x' is no {tag}") for tag in ("int", "float", "bool", "timestamp")},
+}
+
+
+@pytest.mark.parametrize(("text", "message"), REFUSED.values(), ids=REFUSED)
+def test_refused(text, message):
+    with pytest.raises(ConfigError, match=message) as caught:
+        config.parse_yaml(text, "recipe")
+    assert caught.value.where.startswith("recipe line ")
+
+
+def test_many_jobs_may_share_a_config():
+    text = f"shared: &shared {list(range(200))}\n" + "".join(f"job{n}: *shared\n" for n in range(200))
+    assert config.parse_yaml(text, "recipe").mapping["job199"] == list(range(200))
+
+
+@pytest.mark.parametrize("value", ["!!int x", "&a [*a]"])
+def test_an_override_treats_it_as_any_invalid_yaml(value):
+    assert config.parse_override(f"a={value}") == (("a",), value)
+    with pytest.raises(ConfigError, match="not valid YAML"):
+        config.parse_override(f"a=[{value}]")
+
+
+def test_a_model_card_has_the_same_limits():
+    assert languages_in(f"---\n{chain('[*, *, *]', 12)}language: *a12\n---") == ()
