@@ -20,6 +20,7 @@ from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.plan import InputFile
 from tokenmill.models.gguf.file import GgufFile, parts_of
 from tokenmill.models.huggingface.families import read_config
+from tokenmill.models.huggingface.value_types import check_layout
 from tokenmill.models.huggingface.variants import decoder_config
 from tokenmill.object_store.git_lfs import refuse_pointer_file
 from tokenmill.object_store.model_files import choose_weights, read_weight_map
@@ -233,10 +234,11 @@ def read_hf_config(url: str) -> dict[str, Any]:
     """
     try:
         content = json.loads(storage.read_bytes(url))
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         raise FormatError("invalid JSON", where=url, got=str(error)) from error
     if not isinstance(content, dict):
         raise FormatError("not a JSON object", where=url, got=type(content).__name__)
+    check_layout(content, url)
     return content
 
 
@@ -276,6 +278,7 @@ def _read_gguf(file: GgufFile) -> ModelSummary:
         sizes["hidden_size"] = numbers["embedding_length"]
     if "block_count" in numbers:  # the import leaves out the blocks for multi-token prediction
         sizes["num_layers"] = numbers["block_count"] - numbers.get("nextn_predict_layers", 0)
-    if embedding := file.tensors.get("token_embd.weight"):
+    embedding = file.tensors.get("token_embd.weight")
+    if embedding and embedding.shape:
         sizes["vocab_size"] = embedding.shape[0]
     return ModelSummary(sizes=sizes, seq_len=numbers.get("context_length", 0))

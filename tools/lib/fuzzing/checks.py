@@ -9,7 +9,7 @@ import resource
 import signal
 import time
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -28,7 +28,8 @@ _LINEAR_GROWTH = 14
 _MIN_PASSING_SECONDS = 0.01
 _MIN_FAILING_SECONDS = 0.3
 _SMALL_SIZES = (500, 2000, 8000, 32_000, 128_000)
-_NUM_CONFIRMATIONS = 3
+_NUM_CONFIRMATIONS = 2
+_MAX_DOUBLING = 2.8
 _MAX_ADDED_BYTES = 2 << 30
 
 
@@ -63,23 +64,31 @@ def check_input(target: Target, data: bytes) -> None:
 def check_growth(target: Target, shape: Shape) -> None:
     """Assert that ten times the input takes about ten times the CPU time.
 
-    The input grows until the times are long enough to judge. Load only ever adds time, so a failure must
-    hold for the fastest of several runs of the large input.
+    The input grows until the times are long enough to judge. A failure must be confirmed by further
+    measurements, since even CPU time varies with the load.
     """
+    # The first run may load kernels. The cost of the smallest input would hide the growth, so it is left out.
+    fixed = min(_measure_seconds(target, shape(1)) for _ in range(2))
+
+    def measure(size: int) -> float:
+        return max(_measure_seconds(target, shape(size)) - fixed, fixed / 10)
+
     for size in _SMALL_SIZES:
-        small = min(_measure_seconds(target, shape(size)) for _ in range(2))  # the first may load kernels
-        large = _measure_seconds(target, shape(10 * size))
-        for _ in range(_NUM_CONFIRMATIONS):
-            if large > max(_MIN_FAILING_SECONDS, MAX_GROWTH * small):
-                small = max(small, _measure_seconds(target, shape(size)))
-                large = min(large, _measure_seconds(target, shape(10 * size)))
+        small = min(measure(size), measure(size))
+        large = measure(10 * size)
         if large > _MIN_FAILING_SECONDS:
-            assert large <= MAX_GROWTH * small, (
-                f"{small:.3f} s for {size} bytes, {large:.2f} s for 10 times that"
-            )
+            confirmations = (_is_superlinear(measure, size) for _ in range(_NUM_CONFIRMATIONS))
+            if large > MAX_GROWTH * small and all(confirmations):
+                raise AssertionError(f"{small:.3f} s for {size} bytes, {large:.2f} s for ten times that")
             return
-        if max(_MIN_PASSING_SECONDS, 3 * small) < large < _LINEAR_GROWTH * small:
+        if max(_MIN_PASSING_SECONDS, 2 * fixed) < large < _LINEAR_GROWTH * small:
             return
+
+
+def _is_superlinear(measure: Callable[[int], float], size: int) -> bool:
+    """Measure again, and at twice the large size: a slower path beyond some limit is still linear."""
+    small, large, double = (measure(factor * size) for factor in (1, 10, 20))
+    return large > MAX_GROWTH * small and double > _MAX_DOUBLING * large
 
 
 def _measure_seconds(target: Target, data: bytes) -> float:

@@ -99,8 +99,8 @@ def tokenizer_config(folder: Path) -> Target:
 
 
 def _multiply_aliases(num_bytes: int) -> bytes:
-    """Return lines that each name the one before nine times; there are few, so that a failure ends."""
-    lines = [f"a{n + 1}: &a{n + 1} [{f'*a{n}, ' * 9}]\n" for n in range(min(6, num_bytes // 500))]
+    """Return lines that each name the one before four times: one more for twice the size."""
+    lines = [f"a{n + 1}: &a{n + 1} [{f'*a{n}, ' * 4}]\n" for n in range(num_bytes.bit_length() - 4)]
     return ("a0: &a0 [1]\n" + "".join(lines)).encode()
 
 

@@ -16,6 +16,7 @@ import torch
 from tokenmill.errors import FormatError
 from tokenmill.models.gguf.mixers import read_mixer
 from tokenmill.models.gguf.table import ARCHITECTURES, Architecture
+from tokenmill.models.huggingface.value_types import MAX_LAYERS
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
 from tokenmill.models.rope import rotary_frequencies, rotary_magnitude
 from tokenmill.models.transformer_config import TransformerConfig
@@ -79,6 +80,14 @@ class Metadata:
                 where=f"{self._where}, {name}",
                 expected="a number",
                 got=str(value)[:100],
+            )
+        if key == "block_count" and not value <= MAX_LAYERS:
+            raise FormatError(
+                "a GGUF file is damaged",
+                where=f"{self._where}, {name}",
+                expected=f"at most {MAX_LAYERS:,}",
+                got=str(value),
+                fix="download it again",
             )
         return value
 

@@ -117,7 +117,15 @@ class GgufFile:
             self.tensors = {
                 name: self._tensor(shape, kind, first + offset, sizes) for name, shape, kind, offset in infos
             }
-        except (ValueError, struct.error, KeyError, OverflowError, MemoryError) as error:
+        except (
+            ValueError,
+            struct.error,
+            KeyError,
+            TypeError,
+            ArithmeticError,
+            MemoryError,
+            RecursionError,
+        ) as error:
             refuse_pointer_file(path, where)
             problem = "not a GGUF file, or a truncated one"
             raise FormatError(problem, where=where, got=str(error)) from error

@@ -35,6 +35,7 @@ from tokenmill.models.huggingface.family_options import (
 from tokenmill.models.huggingface.family_table import FAMILIES
 from tokenmill.models.huggingface.layer_sizes import read_layer_sizes, write_layer_sizes
 from tokenmill.models.huggingface.tensor_names import TensorPart
+from tokenmill.models.huggingface.value_types import check_types, reading_values
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.transformer_config import TransformerConfig
 
@@ -58,7 +59,7 @@ def read_config(theirs: Mapping[str, Any], *, where: str) -> tuple[TransformerCo
         FormatError: the family is unknown, or a value is missing or not supported.
     """
     name = theirs.get("model_type")
-    if name not in FAMILIES:
+    if str(name) not in FAMILIES:
         raise FormatError(
             "a model of an unknown family",
             where=where,
@@ -79,19 +80,11 @@ def read_config(theirs: Mapping[str, Any], *, where: str) -> tuple[TransformerCo
                 expected=str(value),
                 got=str(theirs[key]),
             )
-    try:
+    with reading_values(where):
+        check_types(theirs, family, where)
         if name == "mamba2":
             return _read_mamba(theirs, where), int(theirs.get("max_position_embeddings", _MAMBA_SEQ_LEN))
         return _read_attention(theirs, family, where), int(theirs["max_position_embeddings"])
-    except KeyError as error:
-        raise FormatError("a config lacks a value", where=where, expected=str(error.args[0])) from error
-    except (ValueError, TypeError, ZeroDivisionError) as error:
-        raise FormatError(
-            "a config has an invalid value",
-            where=where,
-            got=str(error),
-            fix="use the file as the model's authors publish it",
-        ) from error
 
 
 def _with_llama_keys(theirs: Mapping[str, Any], family: Family) -> dict[str, Any]:

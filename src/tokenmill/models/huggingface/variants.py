@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from tokenmill.errors import FormatError
+from tokenmill.models.huggingface.value_types import reading_values
 
 if TYPE_CHECKING:  # plans read configs through this module, and do not import torch
     from torch import Tensor
@@ -64,6 +65,11 @@ def as_transformers(content: Mapping[str, Any], *, where: str) -> dict[str, Any]
     Raises:
         FormatError: it is Mamba-1, has attention blocks, or has an unsupported option.
     """
+    with reading_values(where):
+        return _convert_state_spaces(content, where)
+
+
+def _convert_state_spaces(content: Mapping[str, Any], where: str) -> dict[str, Any]:
     options = content["ssm_cfg"]
     unknown = [key for key in options if key not in _KEYS and key not in _WITHOUT_EFFECT]
     if (
@@ -128,7 +134,7 @@ def has_text_part(content: Mapping[str, Any]) -> bool:
 
 
 def _text_part(content: Mapping[str, Any]) -> dict[str, Any]:
-    return {"model_type": TEXT_TYPES.get(content["model_type"]), **content.get("text_config", content)}
+    return {"model_type": TEXT_TYPES.get(content["model_type"]), **(content.get("text_config") or content)}
 
 
 def decoder_config(content: Mapping[str, Any], *, where: str) -> Mapping[str, Any]:

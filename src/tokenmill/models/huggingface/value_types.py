@@ -1,0 +1,68 @@
+"""The types of the values in a ``config.json``, checked before anything is computed from them."""
+
+import contextlib
+import math
+import reprlib
+from collections.abc import Iterator, Mapping
+from dataclasses import fields
+from typing import Any
+
+from tokenmill.errors import FormatError
+from tokenmill.models.huggingface.family import SIZES, Family
+from tokenmill.models.transformer_config import TransformerConfig
+
+__all__: list[str] = []
+
+_MAX_SIZE = 2**31 - 1
+MAX_LAYERS = 4096
+"""A larger count is damage, and building so many blocks to find that out could take hours."""
+_LAYER_COUNTS = ("num_hidden_layers", "num_nextn_predict_layers")
+_FIELD_TYPES = {field.name: field.type for field in fields(TransformerConfig)}
+_OTHER_TYPES: Mapping[str, type] = {
+    **dict.fromkeys(
+        ("num_nextn_predict_layers", "num_local_experts", "num_experts", "n_routed_experts"), int
+    ),
+    **dict.fromkeys(("num_experts_per_tok", "moe_intermediate_size"), int),
+}
+_FIX = "use the file as the model's authors publish it"
+
+
+def check_types(content: Mapping[str, Any], family: Family, where: str) -> None:
+    """Raise ``FormatError`` if a size, a number or a switch of a config has another type."""
+    types = {key: _FIELD_TYPES[names[0]] for key, names in {**SIZES, **family.keys}.items()}
+    for key, kind in {**types, **_OTHER_TYPES}.items():
+        if key not in content:
+            continue
+        value = content[key]
+        place = f"{where}, {family.renamed.get(key) or key}"
+        limit = MAX_LAYERS if key in _LAYER_COUNTS else _MAX_SIZE
+        if kind is int and not (type(value) is int and value <= limit):
+            raise _invalid(place, f"a whole number up to {limit:,}", value)
+        if kind is float and not (isinstance(value, int | float) and math.isfinite(value)):
+            raise _invalid(place, "a finite number", value)
+        if kind is bool and value not in (True, False):
+            raise _invalid(place, "true or false", value)
+
+
+def check_layout(content: Mapping[str, Any], where: str) -> None:
+    """Raise ``FormatError`` if a key that decides how a config is read has another type."""
+    if isinstance(content.get("model_type"), list | dict):
+        raise _invalid(f"{where}, model_type", "a name", content["model_type"])
+    if not isinstance(content.get("text_config"), dict | None):
+        raise _invalid(f"{where}, text_config", "a JSON object", content["text_config"])
+
+
+def _invalid(where: str, expected: str, value: Any) -> FormatError:
+    got = reprlib.repr(value)
+    return FormatError("a config has an invalid value", where=where, expected=expected, got=got, fix=_FIX)
+
+
+@contextlib.contextmanager
+def reading_values(where: str) -> Iterator[None]:
+    """Raise ``FormatError`` for a value that the code in the block misses, or cannot compute with."""
+    try:
+        yield
+    except KeyError as error:
+        raise FormatError("a config lacks a value", where=where, expected=str(error.args[0])) from error
+    except (ValueError, TypeError, AttributeError, IndexError, ArithmeticError) as error:
+        raise FormatError("a config has an invalid value", where=where, got=str(error), fix=_FIX) from error

@@ -1,0 +1,61 @@
+"""The checks of tools/faults/inputs notice faults; .ci/run has its quick part, which measures time."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from lib.fuzzing import checks
+from lib.fuzzing.generators import Target, draw_input, repeat
+from lib.program import TOOLS
+
+
+def run_python(code, **variables):
+    environment = {**os.environ, "PYTHONPATH": str(TOOLS), **variables}
+    return subprocess.check_output([sys.executable, "-c", code], env=environment, text=True).splitlines()
+
+
+def test_a_seed_gives_one_input():
+    target = Target(parse=len, examples=[b'{"a": [1, 2, {"b": 3}]}'], fragments=[b"["], is_json=True)
+    inputs = [draw_input(target, seed) for seed in range(100)]
+    assert inputs[::-1] == [draw_input(target, seed) for seed in reversed(range(100))]
+    assert len(set(inputs)) > 50
+
+
+def test_growth_fails_only_if_it_is_superlinear(monkeypatch):
+    def check(cost):
+        monkeypatch.setattr(checks, "_measure_seconds", lambda target, data: cost(len(data)))
+        checks.check_growth(None, repeat(b"", b"a"))
+
+    check(lambda size: size * 1e-5)
+    check(lambda size: size * (1e-8 if size < 10_000 else 1e-4))
+    disturbed = iter([0, 0, 0.001, 0.001, 5.0])
+    check(lambda size: next(disturbed, size * 1e-6))
+    for constant in (0, 0.02):
+        with pytest.raises(AssertionError, match="ten times"):
+            check(lambda size, constant=constant: constant + size**2 * 1e-9)
+
+
+FAULTY = """
+import os, signal
+from lib.fuzzing import checks, generators
+def parse(seed):
+    if seed in (1, 2):
+        os.kill(os.getpid(), signal.SIGKILL if seed == 1 else signal.SIGPROF)
+    assert seed != 4
+checks.draw_input = lambda target, seed: seed
+target = generators.Target(parse=parse, examples=[])
+for case, problem in checks.find_failures(target, [f"input/{seed}" for seed in range(6)]):
+    print(case, *problem.split()[:2])
+"""
+
+
+def test_a_crash_a_hang_and_an_error_are_each_named():
+    assert run_python(FAULTY) == ["input/1 the process", "input/2 no answer", "input/4 AssertionError at"]
+
+
+@pytest.mark.slow
+def test_checked_and_unchecked_kernels_do_not_share_cached_code(tmp_path):
+    code = "from lib.fuzzing.checks import are_bounds_checked; print(are_bounds_checked())"
+    found = [run_python(code, NUMBA_BOUNDSCHECK=flag, NUMBA_CACHE_DIR=str(tmp_path)) for flag in "010"]
+    assert found == [["False"], ["True"], ["False"]]
