@@ -543,6 +543,9 @@ def _path_hint(module: str) -> str:
     return f"export PYTHONPATH=FOLDER{rest}, where FOLDER holds {file}"
 
 
+_MAX_PACKAGE_DEPTH = 50  # Python imports the parents of a module by recursion
+
+
 def load_entry(
     entry: str, where: str = "", missing: Callable[[str, str], MissingExtraError] = missing_package
 ) -> tuple[Callable[..., None], type[Any]]:
@@ -558,7 +561,7 @@ def load_entry(
         MissingExtraError: an optional package that it imports is not installed.
     """
     module_name, _, name = entry.rpartition(".")
-    if not module_name:
+    if not all(module_name.split(".")) or entry.count(".") > _MAX_PACKAGE_DEPTH:
         raise ConfigError(
             "not an entry", where=where, expected="a dotted name package.module.function", got=entry
         )

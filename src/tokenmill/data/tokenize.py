@@ -507,8 +507,7 @@ def label_mask(
             parts.append(np.ones(len(encoded.text(index)), bool))
             continue
         counts = _character_mask(spans, document, config.loss_spans_key)
-        _, offsets = tokenizer.encode_spans(document.text)
-        last = np.array([end - 1 for _, end in offsets], dtype=np.int64)
+        last = tokenizer.find_token_ends(document.text) - 1
         begin = np.zeros(len(encoded.text(index)) - len(last) - 1, bool)
         parts.append(np.concatenate([begin, counts[last], [bool(len(counts)) and counts[-1]]]))
     return np.concatenate(parts)
