@@ -9,7 +9,8 @@ from lib.fuzzing.generators import CHARACTERS, PROSE
 from lib.fuzzing.texts import FRAGMENTS, draw_genes
 from tokenizers import AddedToken, models, normalizers, pre_tokenizers, trainers
 
-from tokenmill.tokens import engine, windows
+from tokenmill.tokens import engine
+from tokenmill.tokens.engine import windows
 from tokenmill.tokens.gguf_rules import RULES
 from tokenmill.tokens.tokenizer import Tokenizer, train
 

@@ -1,7 +1,7 @@
 """Byte-level BPE tokenizers (arXiv:1508.07909, section 3.2) in the file format of Hugging Face.
 
 Training and decoding use ``tokenizers``. Encoding uses ``gigatoken``, many times faster, if it agrees with
-``tokenizers`` on probe texts (see ``engine.py``); else ``tokenizers`` (see ``windows.py``).
+``tokenizers`` on probe texts (see ``engine``); else ``tokenizers`` (see ``engine.windows``).
 """
 
 import hashlib
@@ -22,7 +22,7 @@ from tokenmill.object_store.git_lfs import refuse_pointer
 from tokenmill.tokens.engine import Encoded, FastEngine, has_huge_word, is_fast_safe
 from tokenmill.tokens.interruptible import interruptible
 from tokenmill.tokens.special import END_TOKEN, companions, read_special
-from tokenmill.tokens.windows import encode_in_windows, encode_texts
+from tokenmill.tokens.engine.windows import encode_in_windows, encode_texts
 from tokenmill.values import check_range
 
 __all__ = ["END_TOKEN", "MAX_TRAINED_WORD", "Tokenizer", "TrainOptions", "tokenizers_package", "train"]

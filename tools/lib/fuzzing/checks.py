@@ -134,11 +134,11 @@ def find_failures(target: Target, cases: Sequence[str]) -> Iterator[tuple[str, s
         child = context.Process(target=_serve, args=(target, cases[done:], sender), daemon=True)
         child.start()
         sender.close()
-        with receiver:
-            for problem in _receive(receiver):
-                if problem:
-                    yield cases[done], problem
-                done += 1
+        for problem in _receive(receiver):
+            if problem:
+                yield cases[done], problem
+            done += 1
+        receiver.close()
         child.join()
         if child.exitcode == -signal.SIGPROF:
             yield cases[done], f"no answer within {MAX_CPU_SECONDS} CPU seconds"
