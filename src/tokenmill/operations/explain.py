@@ -204,6 +204,8 @@ def _attempt(facts: _Facts, record: Mapping[str, Any], winner: str) -> str:
         return f"{name} runs since {began} ({passed}) on {host}{facts.message(record['shard'])}{log}"
     if record["outcome"] == "running" and record["attempt"] == winner:
         return f"{name} committed the shard and died before it could record that{log}"
+    if outcome == "lost" and record.get("class") == "document":
+        outcome = "error"  # its process has ended too, but the cause is known
     if outcome == "lost":
         launch = f"its launch {record['launch']} has ended, or its process is gone"
         return f"{name} was lost: it began at {began} on {host}, but {launch}{log}"

@@ -22,6 +22,7 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.events import read_events
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding, Tolerance
 from tokenmill.executors.run_state import folders_of
+from tokenmill.operations.explain import explain
 from tokenmill.operations.report import collect
 from tokenmill.operations.results import print_results
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -108,6 +109,7 @@ def test_a_document_that_ends_or_blocks_its_process(tmp_path, block, fault):
     corpus.run(block, executor=ProcessesExecutor(1), **limits)
     assert corpus.kept_ids() == corpus.others
     assert corpus.rejected() == {"doc-137": "stalled" if is_stall else "crashed"}
+    assert "on document doc-137" in str(explain(corpus.url, "clean/0", LocalExecutor()))
 
 
 @pytest.mark.slow
