@@ -11,6 +11,7 @@ from tokenmill import cli, recipes
 from tokenmill.api.placement import PlacementOptions, save_placement
 from tokenmill.cli.serve import _key_of
 from tokenmill.executors.secrets.declared import build_redactor, describe_webhooks
+from tokenmill.operations import notify
 from tokenmill.ui.catalog import RunCatalog
 from tokenmill.ui.query import Query
 from tokenmill.ui.views.frame import render_view
@@ -32,6 +33,44 @@ def write_recipe(folder, job, **inputs):
     job = {**job, "resources": {"max_attempts": 1}}
     path.write_text(yaml.safe_dump({"name": "leaks", "inputs": inputs, "jobs": {"work": job}}))
     return path
+
+
+@pytest.mark.parametrize(
+    ("kind", "executor"),
+    [
+        ("env", "local"),
+        ("file", "local"),
+        ("url", "processes"),
+        pytest.param("site", "slurm", marks=pytest.mark.slow),
+    ],
+)
+def test_a_webhook_that_a_task_quotes_is_in_no_file(tmp_path, monkeypatch, request, kind, executor):
+    sent = []
+    monkeypatch.setattr(notify, "post", lambda url, body, timeout: sent.append(body.decode()))
+    monkeypatch.syspath_prepend(SUPPORT)
+    monkeypatch.setenv("PYTHONPATH", str(SUPPORT))
+    monkeypatch.setenv("QUOTED", f"({HOOK})")
+    (tmp_path / "hook").write_text(HOOK)
+    (tmp_path / "hook").chmod(0o644)
+    if kind == "env":
+        monkeypatch.setenv("HOOK", HOOK)
+    if kind == "site":
+        request.getfixturevalue("fake_slurm")
+        passed = ["PATH", "FAKE_SLURM_STATE", "FAKE_SLURM_PYTHON", "PYTHONPATH", "QUOTED"]
+        site = {"environment": passed, "poll_seconds": 0.2, "notify": [HOOK]}
+        (tmp_path / "site.yaml").write_text(yaml.safe_dump(site))
+        words = ["--site", tmp_path / "site.yaml"]
+    else:
+        words = ["--notify", {"env": "env:HOOK", "file": f"file:{tmp_path}/hook", "url": HOOK}[kind]]
+    config = {"variable": "QUOTED", "fail": True, "seen": str(tmp_path / "seen")}
+    job = {"entry": "secret_jobs.blab", "config": config, "inputs": {"lines": "lines"}}
+    recipe = write_recipe(tmp_path, job, lines=__file__)
+    result = invoke("run", recipe, "--run-dir", tmp_path / "run", "--executor", executor, *words)
+    assert "login with (***) refused" in result.stderr
+    assert "login with (***) refused" in sent[-1]
+    assert "sesame" not in result.output + "".join(sent)
+    assert ("chmod 600" in result.stderr) == (kind == "file")
+    assert not leaking_files(tmp_path / "run")
 
 
 @pytest.mark.parametrize("line", ['{"text": "Some words."}', "{broken"])

@@ -49,7 +49,7 @@ from tokenmill.executors.planning.estimate import JobEstimate
 from tokenmill.executors.quota.full import full_disk_error
 from tokenmill.executors.quota.intermediates import releases, with_release
 from tokenmill.executors.run_state import JobStatus
-from tokenmill.executors.secrets.declared import find_signed_inputs, recipe_redactor
+from tokenmill.executors.secrets.declared import describe_webhooks, find_signed_inputs, recipe_redactor
 from tokenmill.executors.secrets.streams import hide_in_streams
 from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations import report as reports
@@ -232,7 +232,7 @@ def with_secrets(recipe: Recipe, executor: Executor) -> Recipe:
     if isinstance(executor, HasSite):  # the tasks of other executors inherit this environment
         files = with_user_secrets(files, site)
     secrets.check(files, must_exist=not executor.queues)
-    return replace(recipe, secrets=files)
+    return replace(recipe, secrets=files, webhooks=describe_webhooks(site.notify, worker.variables()))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -254,6 +254,7 @@ def drive_run(
     """Drive a run with progress on stderr; the report is written even if a job failed."""
     confirm_run(run_dir)
     targets = [*(telling.notify or ()), *site_of(work.executor).notify]
+    work = replace(work, recipe=replace(work.recipe, webhooks=describe_webhooks(targets, worker.variables())))
     declared = recipe_redactor(work.recipe, targets)
     hide_in_streams(declared.text)
     redactor = worker.redactor() | declared

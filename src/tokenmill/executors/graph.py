@@ -231,7 +231,8 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     sweep: Any = recorded.pop("sweep") or before.get("sweep")
     if (tracking := recorded.pop("tracking")) is None:
         tracking = before.get("tracking")
-    webhooks = sorted({*recorded.pop("webhooks"), *before.get("webhooks", ())})
+    del recorded["webhooks"]
+    webhooks = sorted({*recipe.webhooks, *before.get("webhooks", ())})
     value = {
         "format": _FORMAT,
         "name": recipe.name,

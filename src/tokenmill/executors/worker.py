@@ -33,6 +33,7 @@ from tokenmill.executors.job import Shard
 from tokenmill.executors.launch import is_queued
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.secrets.declared import run_redactor
+from tokenmill.executors.secrets.streams import hide_in_streams
 from tokenmill.executors.stop import Stop
 from tokenmill.native.folders import use_node_caches
 
@@ -156,9 +157,12 @@ def install_secrets(folder: JobFolder, *, streams: bool = True) -> None:
     """
     values = secrets.load(secrets.files_of_job(folder.url))
     os.environ.update(values)
-    folder.redactor = redactor(values.values()) | run_redactor(folder.run_url)
+    declared = run_redactor(folder.run_url)
+    folder.redactor = redactor(values.values()) | declared
     if streams:
         sys.stdout, sys.stderr = folder.redactor.stream(sys.stdout), folder.redactor.stream(sys.stderr)
+    else:  # the command of a rank of torchrun has begun before the run was recorded
+        hide_in_streams(declared.text)
 
 
 def log_to_stdout() -> None:
