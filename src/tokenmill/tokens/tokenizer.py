@@ -20,9 +20,9 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
 from tokenmill.object_store.git_lfs import refuse_pointer
 from tokenmill.tokens.engine import Encoded, FastEngine, has_huge_word, is_fast_safe
+from tokenmill.tokens.engine.windows import encode_in_windows, encode_texts
 from tokenmill.tokens.interruptible import interruptible
 from tokenmill.tokens.special import END_TOKEN, companions, read_special
-from tokenmill.tokens.engine.windows import encode_in_windows, encode_texts
 from tokenmill.values import check_range
 
 __all__ = ["END_TOKEN", "MAX_TRAINED_WORD", "Tokenizer", "TrainOptions", "tokenizers_package", "train"]
