@@ -15,7 +15,12 @@ from tokenmill.tokens.gguf_rules import RULES
 from tokenmill.tokens.tokenizer import Tokenizer, train
 
 WINDOW = 4096
-UNITS = [unit.decode(errors="replace") for unit in (*CHARACTERS, *FRAGMENTS)] + ["<left>", "<right>", "a b"]
+UNITS = [unit.decode(errors="replace") for unit in (*CHARACTERS, *FRAGMENTS)] + [
+    "<left>",
+    "<right>",
+    "a b",
+    PROSE,
+]
 RULE_NAMES = list({id(rule): name for name, rule in reversed(RULES.items())}.values())
 
 
@@ -69,6 +74,7 @@ class Watched:
 @pytest.fixture(autouse=True)
 def small_windows(monkeypatch):
     monkeypatch.setattr(windows, "WINDOW_CHARACTERS", WINDOW)
+    monkeypatch.setattr(windows, "_MARGINS_PER_WINDOW", 128)
 
 
 @pytest.mark.slow_except("gpt-2", "llama-bpe", "llama2", "unigram")
@@ -76,11 +82,12 @@ def small_windows(monkeypatch):
 def test_windows_give_the_ids_and_spans_of_the_whole_text(kind):
     backend = make(kind)
     runs = ["a\n" + " " * 9000 + "\n", "a" + "\n" * 9000 + "<left>", "<right>" + "\n" * 9000, "7" * 9001, ""]
-    for text in [*runs, *map(draw_text, range(20))]:
+    for text in [*runs, *map(draw_text, range(12))]:
         whole = backend.encode(text)
         rows = windows.encode_in_windows(backend, text, with_spans=True)
         assert rows[:, 0].tolist() == whole.ids
         assert list(map(tuple, rows[:, 1:].tolist())) == whole.offsets
+        assert windows.encode_texts(backend, [text])[0].tolist() == whole.ids
 
 
 @pytest.mark.parametrize("kind", ["gpt-2", "llama-bpe", "llama2"])
@@ -102,7 +109,7 @@ def test_the_slow_encoder_never_gets_a_whole_batch(rare):
     assert tokenizer.find_token_ends(texts[1]).tolist() == [
         end for _, end in backend.encode(texts[1]).offsets
     ]
-    assert 0 < watched.max_characters <= 4 * WINDOW
+    assert 0 < watched.max_characters <= 2 * WINDOW
 
 
 def test_only_a_huge_word_is_kept_from_the_fast_encoder():

@@ -4,7 +4,7 @@ import json
 
 import pyarrow as pa
 import pytest
-from lib.fuzzing.documents import read_and_write
+from lib.fuzzing.documents import read_and_write, warc
 from pyarrow import parquet
 
 from tokenmill.data.formats.archives import Headers
@@ -53,3 +53,8 @@ def test_text_after_an_unclosed_script_still_decides_the_encoding():
 
 def test_repeated_headers_are_joined_in_order():
     assert Headers(b"A: 1\r\nB: 2\r\na:\r\nA: 3\r\n", "latin-1").get("a") == "1, , 3"
+
+
+def test_a_cut_head_does_not_cost_the_next_record(tmp_path):
+    whole = warc(tmp_path).examples[0]
+    assert len(read(tmp_path / "a.warc", b"WARC/1.1\r\nWARC-Type: request\r\n" * 3 + whole)) == 3

@@ -25,7 +25,7 @@ MAX_CPU_SECONDS = 30
 MAX_GROWTH = 40
 """Ten times the input takes 10 times as long in linear time, and 100 times in quadratic time."""
 _LINEAR_GROWTH = 14
-_MIN_PASSING_SECONDS = 0.01
+_MIN_PASSING_SECONDS = 0.02
 _MIN_FAILING_SECONDS = 0.3
 _SMALL_SIZES = (500, 2000, 8000, 32_000, 128_000)
 _NUM_CONFIRMATIONS = 2

@@ -107,7 +107,11 @@ def warc(folder: Path) -> Target:
         parse=lambda data: read_and_write(folder / "a.warc", data),
         examples=[_RECORD * 3, member * 3],
         fragments=(*_HTTP, _RECORD, member, member[:10], b"\nWARC/1.0\r\n", b"Content-Length: 99999\r\n"),
-        shapes={"records": repeat(b"", _RECORD), "members": repeat(b"", member)},
+        shapes={
+            "records": repeat(b"", _RECORD),
+            "members": repeat(b"", member),
+            "cut_heads": repeat(b"", _RECORD[:31]),
+        },
     )
 
 

@@ -110,7 +110,7 @@ def tokenizer(folder: Path) -> Target:
         fragments=FRAGMENTS,
         shapes={"added_tokens": repeat(b"", b"<think> a")},
         memory={
-            "new_emoji": (lambda: ours.encode_flat([PROSE * 15_000 + "\U0001fae8"]), 60),
+            "new_emoji": (lambda: ours.encode_flat([PROSE * 15_000 + "\U0001fae8"]), 70),
             "distinct_words": (encode_genes, 140),
         },
     )

@@ -185,7 +185,7 @@ class ReadContext:
         if type(metadata) is not dict:
             metadata = {} if metadata is None else {"metadata": metadata}
         if value:
-            metadata = {**value, **metadata}
+            metadata = {**value, **metadata} if metadata else value
         if config.metadata_keys is not None:
             metadata = {key: metadata[key] for key in config.metadata_keys if key in metadata}
         if identity in (None, "") or (type(identity) is float and math.isnan(identity)):

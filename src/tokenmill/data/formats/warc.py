@@ -45,7 +45,8 @@ _PDF_TYPE = re.compile(r"pdf|octet-stream|download")
 _PDF_START = re.compile(rb"(?:\xef\xbb\xbf)?\s{0,1024}%PDF-")
 _PAGE_KINDS = ("response", "resource")
 _KINDS = (*_PAGE_KINDS, TEXT_KIND, "warcinfo", "request", "metadata", "revisit", "continuation", "arc_header")
-_HEAD = re.compile(rb"WARC/\d[^\n]*\n((?:[^\r\n][^\n]*\n)*)\r?\n")
+_HEAD = re.compile(rb"WARC/\d[^\n]*\n((?:(?!WARC/\d)[^\r\n][^\n]*\n)*)(\r?\n|(?=WARC/\d))")
+"""A head also ends at the next one, or each of many cut heads would be read to the end of them all."""
 _HTTP_HEAD = re.compile(rb"HTTP/\S*[ \t]+(\d+)[^\n]*\n((?:[^\r\n][^\n]*\n)*)(?:\r?\n|$)")
 _TYPE = re.compile(r"""[^\s;,"']+""")
 _CHARSET = re.compile(r"""charset\s*=\s*["']?\s*([^\s"';,]+)""", re.IGNORECASE)
@@ -59,6 +60,8 @@ def _read_head(text: ArchiveStream) -> tuple[Headers, int]:
     match = text.take_match(_HEAD)
     if match is None:
         raise EOFError("the head of a record has no end")
+    if not match[2]:
+        raise ValueError("the head of a record is cut off by the next record")
     headers = Headers(match[1], "utf-8")
     length = headers.get("Content-Length")
     if not length.isdecimal():

@@ -14,18 +14,20 @@ encoding of their own text. Gene sequences need that, and so do tokenizers witho
 """
 
 import bisect
+import re
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 __all__: list[str] = []
 
-WINDOW_CHARACTERS = 1 << 16
-_MARGINS_PER_WINDOW = 128
+WINDOW_CHARACTERS = 1 << 17
+_MARGINS_PER_WINDOW = 256
 """Each of the three parts of an overlap is at least one margin long."""
-_WINDOWS_PER_GROUP = 4
+_WORD_END = re.compile(r"(?<=\w)[ \n]")
+_WINDOWS_PER_GROUP = 2
 """Texts up to the size of this many windows are encoded whole and together, which is faster."""
 
 
@@ -67,14 +69,14 @@ def encode_in_windows(backend: Any, text: str, *, with_spans: bool) -> NDArray[n
         size *= 4
 
 
-class _Window:
+class _Tokens:
     """The tokens of a part of a text. Positions count the characters of the whole text."""
 
     def __init__(self, backend: Any, text: str, start: int, size: int) -> None:
         self.start = start
         self.end = start + size
         self._encoding = backend.encode(text[start : self.end], add_special_tokens=False)
-        self._ids = self._encoding.ids
+        self.ids = self._encoding.ids
 
     def position(self, index: int) -> int:
         """Return the position at which a token begins."""
@@ -82,7 +84,7 @@ class _Window:
 
     def between(self, start: int, end: int) -> range:
         """Return the indices of the tokens that begin in [start, end)."""
-        indices = range(len(self._ids))
+        indices = range(len(self.ids))
         return range(*(bisect.bisect_left(indices, each, key=self.position) for each in (start, end)))
 
     def begins_word(self, index: int) -> bool:
@@ -92,37 +94,63 @@ class _Window:
 
     def describe(self, indices: range) -> list[tuple[int, int, bool]]:
         """Return all that two windows must agree on."""
-        return [(self._ids[index], self.position(index), self.begins_word(index)) for index in indices]
+        return [(self.ids[index], self.position(index), self.begins_word(index)) for index in indices]
 
-    def rows(self, tokens: slice, with_spans: bool) -> NDArray[np.uint32]:
-        """Return some tokens as ``encode_in_windows`` does."""
-        ids = np.array(self._ids[tokens], np.uint32).reshape(-1, 1)
-        if not with_spans:
-            return ids
-        spans = np.array(self._encoding.offsets[tokens], np.uint32).reshape(-1, 2)
-        return np.hstack([ids, spans + np.uint32(self.start)])
+    def rows(self) -> NDArray[np.uint32]:
+        """Return [N, 3] ids and spans."""
+        spans = np.array(self._encoding.offsets, np.uint32).reshape(-1, 2)
+        return np.column_stack([np.array(self.ids, np.uint32), spans + np.uint32(self.start)])
+
+
+class _Window(NamedTuple):
+    """The result for a window, and the tokens at its two edges."""
+
+    rows: NDArray[np.uint32]
+    head: _Tokens
+    tail: _Tokens
+
+
+def _encode_window(backend: Any, text: str, start: int, size: int, with_spans: bool) -> _Window:
+    """Encode a window. Positions double the time, so they are found for its edges alone if possible."""
+    margin = size // _MARGINS_PER_WINDOW
+    end = start + size
+    # The tail begins after a word, so that it groups digits as the whole window does.
+    word_end = _WORD_END.search(text, end - 6 * margin, end - 5 * margin)
+    if not with_spans and (word_end or end >= len(text)):
+        ids = backend.encode_batch_fast([text[start:end]], add_special_tokens=False)[0].ids
+        tail_start = word_end.start() if word_end else end
+        head = _Tokens(backend, text, start, 5 * margin)
+        tail = _Tokens(backend, text, tail_start, end - tail_start)
+        first_ids = head.ids[: head.between(start, start + 4 * margin).stop]
+        last_ids = tail.ids[tail.between(end - 4 * margin, end).start :]
+        if ids[: len(first_ids)] == first_ids and ids[len(ids) - len(last_ids) :] == last_ids:
+            return _Window(np.array(ids, np.uint32).reshape(-1, 1), head, tail)
+    whole = _Tokens(backend, text, start, size)
+    return _Window(
+        whole.rows() if with_spans else np.array(whole.ids, np.uint32).reshape(-1, 1), whole, whole
+    )
 
 
 def _join_windows(backend: Any, text: str, size: int, with_spans: bool) -> NDArray[np.uint32] | None:
     """Encode a text in windows of one size; None if two of them cannot be joined."""
     margin = size // _MARGINS_PER_WINDOW
     is_bpe = type(backend.model).__name__ == "BPE"
-    window = _Window(backend, text, 0, size)
+    rows, _, tail = _encode_window(backend, text, 0, size, with_spans)
     first = 0
     parts = []
-    while window.end < len(text):
-        starts = window.between(window.end - 4 * margin, window.end - 3 * margin)
-        if not starts or _is_blank_run(text[window.end - margin : window.end]):
+    while tail.end < len(text):
+        starts = tail.between(tail.end - 4 * margin, tail.end - 3 * margin)
+        if not starts or _is_blank_run(text[tail.end - margin : tail.end]):
             return None
-        start = next(filter(window.begins_word, starts), starts[0])
-        following = _Window(backend, text, window.position(start), size)
-        seam = _find_seam(window, following, margin, is_bpe)
+        start = next(filter(tail.begins_word, starts), starts[0])
+        following = _encode_window(backend, text, tail.position(start), size, with_spans)
+        seam = _find_seam(tail, following.head, margin, is_bpe)
         if seam is None:
             return None
-        parts.append(window.rows(slice(first, seam[0]), with_spans))
-        window = following
+        parts.append(rows[first : len(rows) - len(tail.ids) + seam[0]])
+        rows, _, tail = following
         first = seam[1]
-    return np.concatenate([*parts, window.rows(slice(first, None), with_spans)])
+    return np.concatenate([*parts, rows[first:]])
 
 
 def _is_blank_run(text: str) -> bool:
@@ -130,8 +158,8 @@ def _is_blank_run(text: str) -> bool:
     return text.isspace() and "\n" not in text and "\r" not in text
 
 
-def _find_seam(left: _Window, right: _Window, margin: int, is_bpe: bool) -> tuple[int, int] | None:
-    """Return the index, in each window, of the first token that is taken from the right one."""
+def _find_seam(left: _Tokens, right: _Tokens, margin: int, is_bpe: bool) -> tuple[int, int] | None:
+    """Return the index, in each of two edges, of the first token that is taken from the right one."""
     compared = (left.end - 2 * margin, left.end - margin)
     in_left = left.between(*compared)
     in_right = right.between(*compared)
