@@ -210,7 +210,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     """
     refuse_foreign(recipe, run_url)
     url = storage.join(run_url, "run.json")
-    before = read_run(run_url) if storage.exists(url) else {"created": time.time()}
+    before: dict[str, Any] = read_run(run_url) if storage.exists(url) else {"created": time.time()}
     nodes = {name: _as_spelled(node) for name, node in nodes.items()}
     for node in nodes.values():
         node.folder.write_job(node.job, node.identity, node.sources)
