@@ -9,6 +9,7 @@ from pyarrow import parquet
 
 from tokenmill.data.formats.archives import Headers
 from tokenmill.data.formats.encodings import decode_html
+from tokenmill.data.formats.json_text import values_in
 
 
 def read(path, data):
@@ -58,3 +59,10 @@ def test_repeated_headers_are_joined_in_order():
 def test_a_cut_head_does_not_cost_the_next_record(tmp_path):
     whole = warc(tmp_path).examples[0]
     assert len(read(tmp_path / "a.warc", b"WARC/1.1\r\nWARC-Type: request\r\n" * 3 + whole)) == 3
+
+
+def test_a_broken_record_of_several_blocks_counts_once():
+    blocks = iter([b'[{"a" [1, 2, 3, 4, 5, ', b"6, 7, ", b'8]}, {"b": 1}]'])
+    faults = []
+    assert [value for _, value in values_in(blocks, 1000, lambda *fault: faults.append(fault))] == [{"b": 1}]
+    assert len(faults) == 1

@@ -110,6 +110,19 @@ class _Window:
             self.at_eof = block == b""
             self.text += self._decoder.decode(block or b"", final=self.at_eof)
 
+    def skip_to_object(self) -> int:
+        """Discard the buffered text and return the offset of the next brace, or of the end.
+
+        The rest of a long broken record would otherwise count as many records.
+        """
+        while True:
+            self.move_to(len(self.text))
+            offset = self.text.find("{")
+            if offset >= 0:
+                return offset
+            if self.at_eof:
+                return len(self.text)
+
 
 def values_in(
     blocks: Blocks, max_characters: int, on_fault: Callable[[str, int, str], None]
@@ -146,7 +159,7 @@ def values_in(
         else:
             on_fault("too_long" if is_long else "json", window.base + offset, what)
             match = _NEXT.search(window.text, offset + 1)
-            offset = match.end() if match else len(window.text)
+            offset = match.end() if match else window.skip_to_object()
 
 
 def _may_be_truncated(text: str, error: ValueError) -> bool:
