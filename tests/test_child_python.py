@@ -32,7 +32,8 @@ def find_unsafe_commands(source):
         if not isinstance(node, ast.List | ast.Tuple) or not node.elts:
             continue
         words = [ast.unparse(item) for item in node.elts]
-        is_command = words[0].endswith("sys.executable") or {"'-m'", "'-c'"} & set(words)
+        starts_python = isinstance(node, ast.List) and words[0].endswith("sys.executable")
+        is_command = starts_python or {"'-m'", "'-c'"} & set(words)
         if is_command and not {"'-P'", "'-I'", "'/bin/sh'"} & set(words):
             lines.append(node.lineno)
     return lines
