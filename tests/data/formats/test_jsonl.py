@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tokenmill.data.document import Document, DocumentWriter, to_line
+from tokenmill.data.formats.json_text import values_in
 from tokenmill.data.formats.jsonl import why_not_json
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.errors import InputError
@@ -202,3 +203,10 @@ def test_a_later_piece_without_the_key_says_so_if_it_is_too_much(tmp_path: Path)
     with pytest.raises(InputError, match=r"no column holds the text(.|\n)*text_key=body"):
         account.check(Job(name="clean", entry="a.b"))
     account.check(Job(name="clean", entry="a.b", tolerance=Tolerance(broken_share=1)))
+
+
+def test_a_broken_record_does_not_take_those_with_it_that_follow_without_a_separator():
+    faults = []
+    data = b'[{"text": oops}' + b'{"text": "a",}' * 50 + b"]"
+    values = [value for _, value in values_in(iter([data]), 10_000, lambda *fault: faults.append(fault))]
+    assert (values, len(faults)) == ([{"text": "a"}] * 50, 1)

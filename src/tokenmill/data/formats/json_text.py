@@ -18,7 +18,7 @@ __all__: list[str] = []
 _decode = json.JSONDecoder(strict=False, parse_constant=lambda name: None).raw_decode
 _BETWEEN = re.compile("[\\s,\ufeff\x1e]*")
 _BETWEEN_ITEMS = re.compile("[\\s,\\[\\]\ufeff\x1e]*")
-_NEXT = re.compile(r"[\n,][^\S\n]*+(?=\{\s*[\"}])")
+_NEXT = re.compile(r"[\n,][^\S\n]*+(?=\{\s*[\"}])|\}[^\S\n]*+(?=\{\s*\")")
 _PRETTY = re.compile(rb"\s*(\[|\{\s*\n)")
 _STRING_OR_COMMA = re.compile(r'("(?:[^"\\]++|\\.)*+"?)|,(?=\s*+[\]}])', re.DOTALL)
 _FIRST_CHARACTERS = 256
@@ -40,14 +40,9 @@ def values_of(text: str) -> Iterator[tuple[int, Any]]:
         ValueError: invalid JSON follows.
     """
     offset = _end_of(_BETWEEN, text, 0)
-    parse: Callable[[str, int], tuple[Any, int]] = _decode
+    parser = _ValueParser()
     while offset < len(text):
-        try:
-            value, end = parse(text, offset)
-        except (json.JSONDecodeError, RecursionError):
-            # This holds for the rest too, because each error counts the lines of all the text before it.
-            parse = _parse_with_commas
-            value, end = parse(text, offset)
+        value, end = parser.value_at(text, offset)
         yield offset, value
         offset = _end_of(_BETWEEN, text, end)
 
@@ -57,20 +52,30 @@ def _end_of(pattern: re.Pattern[str], text: str, offset: int) -> int:
     return match.end() if match else offset
 
 
-def _value_at(text: str, offset: int) -> tuple[Any, int]:
-    """The value at an offset, and its end; ValueError if it is invalid."""
-    try:
-        return _decode(text, offset)
-    except json.JSONDecodeError as error:
-        if not text.startswith((",", "]", "}"), error.pos):  # Python 3.13 points at the comma
-            raise
-    except RecursionError as error:
-        raise ValueError("nested too deeply") from error
-    return _parse_with_commas(text, offset)
+class _ValueParser:
+    """Parses the values of one text or file, and expects trailing commas once it has met one."""
+
+    def __init__(self) -> None:
+        self._has_commas = False
+
+    def value_at(self, text: str, offset: int) -> tuple[Any, int]:
+        """The value at an offset, and its end; ValueError if it is invalid."""
+        # An error in every record would be slow, because each counts the lines of all the text before it.
+        if not self._has_commas:
+            try:
+                return _decode(text, offset)
+            except json.JSONDecodeError as error:
+                if not text.startswith((",", "]", "}"), error.pos):  # Python 3.13 points at the comma
+                    raise
+            except RecursionError as error:
+                raise ValueError("nested too deeply") from error
+        parsed = _parse_with_commas(text, offset)
+        self._has_commas = True
+        return parsed
 
 
 def _parse_with_commas(text: str, offset: int) -> tuple[Any, int]:
-    """``_value_at`` for a value with trailing commas, which are blanked in ever longer parts of the text."""
+    """Parse a value with trailing commas, which are blanked in ever longer parts of the text."""
     size = _FIRST_CHARACTERS
     while True:
         part = _STRING_OR_COMMA.sub(lambda match: match[1] or " ", text[offset : offset + size])
@@ -135,6 +140,7 @@ def values_in(
         on_fault: called with reason, offset and detail for an invalid record.
     """
     window, offset = _Window(blocks), 0
+    parser = _ValueParser()
     while True:
         offset = _end_of(_BETWEEN_ITEMS, window.text, offset)
         if offset == len(window.text):
@@ -144,7 +150,7 @@ def values_in(
             offset = 0
             continue
         try:
-            value, end = _value_at(window.text, offset)
+            value, end = parser.value_at(window.text, offset)
             is_cut = end == len(window.text)  # a number may continue
         except ValueError as error:
             is_cut, end = _may_be_truncated(window.text, error), -1
