@@ -54,11 +54,12 @@ def test_every_command_of_the_source_has_a_safe_path():
             source
         ):
             unsafe.add(name)
-        if any(word in source for word in ("get_context(", "ProcessPoolExecutor", ".Pool(", ".Process(")):
+        has_pool = "ProcessPoolExecutor" in source or ".Pool(" in source
+        if has_pool or source.count(".Process(") > source.count(" start_process("):
             spawning.add(name)
     # The second repeats the user's own command line.
     assert unsafe == {"child_python.py", "environment.py"}, "use child_python.python_command"
-    assert spawning == {"executors/backends/processes.py"}, "use main_module.start_process"
+    assert not spawning, "use main_module.start_process"
 
 
 @pytest.fixture
