@@ -80,13 +80,14 @@ class Hosts(Machines):
 
 
 @contextlib.contextmanager
-def running_hosts(num_nodes: int, keep: Path | None = None) -> Iterator[Hosts]:
-    """A new cluster with one CPU a node; it ends on exit, and its files stay only in the folder ``keep``."""
+def running_hosts(num_nodes: int, keep: Path | None = None, *, num_cpus: int = 1) -> Iterator[Hosts]:
+    """A new cluster that ends on exit, and its files stay only in the folder ``keep``."""
     if keep and keep.exists():
         sys.exit(f"error: {keep} exists: name a new folder")
     with tempfile.TemporaryDirectory(prefix="tm-hosts-", dir="/tmp") as temporary:
         folder = keep.absolute() if keep else Path(temporary) / "lab"
-        command = [sys.executable, str(CLUSTER / "start"), "--folder", str(folder), "--hosts", "--cpus=1"]
+        command = [sys.executable, str(CLUSTER / "start"), "--folder", str(folder), "--hosts"]
+        command += [f"--cpus={num_cpus}"]
         command += [f"--nodes={num_nodes}", f"--slurmd-timeout={SLURMD_TIMEOUT}", "--message-timeout=5"]
         try:
             started = subprocess.run(command, capture_output=True, text=True, check=False)

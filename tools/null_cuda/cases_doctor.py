@@ -28,7 +28,7 @@ from tokenmill.doctor.workloads import layouts, small_model
 from tokenmill.executors.gangs.flight_recorder import request_flight_record, start_flight_recorder
 from tokenmill.executors.job import Resources
 from tokenmill.executors.named_files import load_hardware
-from tokenmill.parallel.collectives import all_reduce
+from tokenmill.parallel.collectives import FileStore, World, all_reduce, store_file
 from tokenmill.parallel.mesh import Mesh
 
 __all__: list[str] = []
@@ -92,6 +92,22 @@ def _between_ranks(number: int) -> None:
 def two_nodes() -> Rows:
     """Pairs, collectives and the layouts but ep, one after the other on one connection."""
     return replay_rows("pairs, collectives and layouts of 4 ranks", _between_ranks, 4)
+
+
+@case(mode="count")
+def file_rendezvous() -> Rows:
+    """NCCL's process groups on the store of one node, whose file is unlinked before they are made."""
+    with store_file() as path:
+        store = FileStore(path, timeout_seconds=60)
+    for other in (1, 2, 3):
+        store.arrive(other)
+    num_keys = store.handle.num_keys()
+    mesh = Mesh(dp=2, tp=2)
+    world = World(rank=0, mesh=mesh, device=torch.device("cuda", 0), store=store, timeout_seconds=60)
+    all_reduce(torch.ones(8, device=GPU), world.group(["tp"]))
+    torch.cuda.synchronize()  # only this completes a collective of the stand-in
+    torch.distributed.destroy_process_group()
+    yield new_row("rank 0's arrival and NCCL's id", store.handle.num_keys() - num_keys, "keys", at_least=2)
 
 
 def _print_recorded() -> None:

@@ -78,8 +78,7 @@ def show_latest(job_url: str) -> None:
         try:
             for port, outputs in ports.items():
                 _link_port(os.path.join(new, port), job_path, outputs)
-            with open(os.path.join(new, _MARK), "w", encoding="utf-8") as file:
-                file.write(job_folder)
+            storage.write_atomic(os.path.join(new, _MARK), job_folder.encode(), durable=False)
             if _links(folder) != _links(new):
                 _replace(folder, new)
         finally:

@@ -591,10 +591,11 @@ def _broadcast_async(tensor: Tensor, group: Group, source: int) -> Any:
 
 @contextlib.contextmanager
 def _as_gang_error(where: str, *also: type[Exception]) -> Iterator[None]:
+    # torch's DistErrors are RuntimeErrors
+    kinds: tuple[type[Exception], ...] = (RuntimeError, ConnectionError, TimeoutError, EOFError, *also)
     try:
         yield
-    # torch's DistErrors are RuntimeErrors
-    except (RuntimeError, ConnectionError, TimeoutError, EOFError, *also) as error:
+    except kinds as error:
         raise GangError(
             "lost contact with the other ranks",
             where=where,

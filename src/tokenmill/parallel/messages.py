@@ -25,7 +25,7 @@ import torch
 __all__: list[str] = []
 
 _SCALARS = frozenset({type(None), bool, int, float, str})
-_COLLECTIONS = {"size": torch.Size, "tuple": tuple, "set": set, "frozenset": frozenset}
+_COLLECTIONS: dict[str, Any] = {"size": torch.Size, "tuple": tuple, "set": set, "frozenset": frozenset}
 _DTYPES = {str(each): each for each in vars(torch).values() if type(each) is torch.dtype}
 _MIN_PACKED_FLOATS = 16
 """Longer lists of floats, such as log-probabilities, are sent as bytes, since printing a float is slow."""
