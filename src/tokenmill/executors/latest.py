@@ -148,7 +148,10 @@ def _replace(folder: str, new: str) -> None:
 
 
 def _has_files(folder: str) -> bool:
-    return any(not os.path.islink(path) and os.path.isfile(path) for path in _files_below(folder, folder))
+    paths = (
+        os.path.join(above, name) for above, _, names in os.walk(folder) for name in names if name != _MARK
+    )
+    return not all(map(os.path.islink, paths))
 
 
 def _link_port(path: str, job_path: str, outputs: Sequence[tuple[str, str]]) -> None:
