@@ -1,13 +1,17 @@
 """Blocks whose failures are not, or not only, those of one document."""
 
 import os
+import queue
 import signal
+import threading
 import time
 import uuid
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tokenmill.data.document import Document
+from faults.documents_blocks import FAULTS, judge
+
+from tokenmill.data.document import Document, batched
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +53,49 @@ class NewIds:
     def process(self, documents):
         for document in documents:
             yield Document(uuid.uuid4().hex, document.text, document.url)
+
+
+@dataclass(frozen=True, kw_only=True)
+class FailsAtItsEnd:
+    fault: str
+
+    def process(self, documents):
+        yield from documents
+        FAULTS[self.fault]()
+
+
+@dataclass(frozen=True, kw_only=True)
+class NeedsTwoInABatch:
+    """As a model whose scores are squeezed, so that those of one document lose their axis."""
+
+    def process(self, documents):
+        for batch in batched(documents, 16):
+            for document in batch:
+                judge(document)
+            if len(batch) == 1:
+                raise ValueError("the scores have no axis")
+            yield from batch
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReadsInAThread:
+    def process(self, documents):
+        items = queue.Queue()
+
+        def read():
+            try:
+                for document in documents:
+                    items.put(document)
+            except Exception as error:
+                items.put(error)
+            finally:
+                items.put(None)
+
+        threading.Thread(target=read).start()
+        for item in iter(items.get, None):
+            if isinstance(item, Exception):
+                raise item
+            yield item
 
 
 def leave_bad_values(document):

@@ -6,7 +6,9 @@ attempt, and ``executors.documents`` decides what the next one skips.
 
 import itertools
 import math
+import threading
 import time
+import traceback
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import NoReturn, TypeVar
@@ -88,15 +90,21 @@ class DocumentGuard:
         try:
             for result in process(iter(feed)):
                 feed.pause()
+                if feed.step is not None:
+                    break
                 yield result
                 feed.resume()
         except BaseException as error:
+            if feed.step is not None and isinstance(error, Exception):
+                raise feed.step from feed.step.__cause__
             is_own = not feed.has_failed and self._is_from_document(error)
             if feed.work is None or not is_own or not self._search.may_blame(self._block, "raised"):
                 raise
             raise SearchStep([_describe_error(feed.work, error)]) from error
         finally:
             feed.pause()
+        if feed.step is not None:
+            raise feed.step
 
     def skip(self, document: Document, error: Exception) -> None:
         """Skip a document after an error that the caller has caught."""
@@ -125,11 +133,15 @@ class DocumentGuard:
         num_tried = 0
         deadline = math.inf
         for index, document in self._admit(documents):
+            work = (self._block, document, index, index, True)
             if index < trial.first:
+                # The first document has passed before, so it is the control.
+                if index == 0 and any(map(trial.is_like, self._try_alone(work, process, document))):
+                    raise SearchStep([], excused=trial)
                 continue
             deadline = min(deadline, time.monotonic() + _TRIAL_SECONDS)
             num_tried += 1
-            faults += self._try_alone((self._block, document, index, index, True), process, document)
+            faults += filter(trial.is_like, self._try_alone(work, process, document))
             is_finished = index >= trial.last and (not faults or time.monotonic() > deadline)
             if is_finished or len(faults) >= _MAX_SEARCHED:
                 break
@@ -210,6 +222,9 @@ class _Feed:
         self.work: Work | None = None
         self.has_failed = False
         """Whether the reader or an earlier block has raised an error."""
+        self.step: SearchStep | None = None
+        """The step by which an earlier block has ended the attempt, whatever this block makes of it."""
+        self._thread = threading.get_ident()
 
     def __iter__(self) -> Iterator[Document]:
         first = None
@@ -220,6 +235,11 @@ class _Feed:
             except StopIteration:
                 self.resume()
                 return
+            except SearchStep as step:
+                self.step = step
+                if threading.get_ident() != self._thread:
+                    return  # a thread that reads ahead passes on only an Exception, and would die of this
+                raise
             except BaseException:
                 self.has_failed = True
                 raise
@@ -256,7 +276,9 @@ def _is_from_machine(error: BaseException) -> bool:
 def _describe_error(work: Work, error: BaseException) -> DocumentFault:
     cause = error.__cause__ if isinstance(error, TokenmillError) and error.__cause__ else error
     detail = shorten(f"{type(cause).__name__}: {cause}".removesuffix(": "))
-    return replace(describe_work(work), kind="raised", detail=detail)
+    lines = [f"{frame.f_code.co_name}:{line}" for frame, line in traceback.walk_tb(cause.__traceback__)]
+    origin = " ".join([type(cause).__name__, *lines[-1:]])
+    return replace(describe_work(work), kind="raised", detail=detail, origin=origin)
 
 
 def report_skipped(task: Task, *, num_records: int, num_broken: int) -> None:

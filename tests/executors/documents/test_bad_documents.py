@@ -171,6 +171,28 @@ def test_an_error_of_no_single_document_fails_its_job(tmp_path):
         Corpus(tmp_path, {}).run({"kind": "failing_blocks.FailsFromItsState"})
 
 
+@pytest.mark.slow_except("raise")
+@pytest.mark.parametrize("fault", ["raise", "crash"])
+def test_a_failure_after_the_last_document_is_not_blamed_on_one_after_another(tmp_path, fault):
+    corpus = Corpus(tmp_path, {}, 40)
+    executor = ProcessesExecutor(1) if fault == "crash" else None
+    with pytest.raises(JobError, match=r"raised ValueError|also crashes on other documents"):
+        corpus.run({"kind": "failing_blocks.FailsAtItsEnd", "fault": fault}, executor=executor)
+    assert [record["class"] for record in corpus.folder.attempts()].count("document") == 2
+
+
+def test_an_error_that_only_the_trial_causes_skips_nothing(tmp_path):
+    corpus = Corpus(tmp_path, {137: "raise"})
+    corpus.run({"kind": "failing_blocks.NeedsTwoInABatch"}, share=1)
+    assert corpus.kept_ids() == corpus.others
+
+
+def test_a_later_block_that_reads_in_a_thread_loses_nothing(tmp_path):
+    corpus = Corpus(tmp_path, {137: "raise"})
+    corpus.run(BATCHES, {"kind": "failing_blocks.ReadsInAThread"})
+    assert corpus.kept_ids() == corpus.others
+
+
 def test_the_search_ends_if_documents_cannot_be_recognised(tmp_path):
     with pytest.raises(JobError, match="raised ValueError"):
         Corpus(tmp_path, {9: "raise"}, 40).run({"kind": "failing_blocks.NewIds"}, BATCHES, share=1)

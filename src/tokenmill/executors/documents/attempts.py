@@ -54,7 +54,10 @@ def record_search_step(
 ) -> None:
     """Record the end of an attempt with its findings; the outcome is ``lost`` if its process has ended."""
     note = _note(folder, search)
+    trial = search.trial
     for fault in step.faults:
+        if trial is not None and fault.block == trial.block and fault.last < trial.first:
+            note["excused"].append([fault.block, fault.kind])  # it has failed on the trial's control
         texts = {"name": folder.redactor.text(fault.name), "detail": folder.redactor.text(fault.detail)}
         note["faults"].append(asdict(fault) | texts)
     if step.excused is not None:

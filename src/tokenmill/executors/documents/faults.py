@@ -4,9 +4,10 @@ One failure proves nothing, since tasks are also killed from outside and file sy
 
 * A document is skipped once two attempts have failed in the same block while that worked on it alone.
 * A block that works on batches leaves several suspects. The next attempt is then a *trial*, which hands them
-  to the block one at a time and commits nothing. A document that fails there is skipped.
+  to the block one at a time and commits nothing. A document that repeats the failure there is skipped.
 * A block is *excused* if the documents are evidently not the cause: the trial finds none, or it fails on
-  whichever comes first. Its failures then count against the shard, and it may take as long as it needs.
+  whichever comes first, or on one that has passed before. Its failures then count against the shard, and it
+  may take as long as it needs.
 """
 
 from collections import Counter
@@ -42,6 +43,12 @@ class DocumentFault:
     """Whether the block was certainly working on no other document."""
     kind: FaultKind = "stalled"
     detail: str = ""
+    origin: str = ""
+    """Type of an error, with the function and line that raised it."""
+
+    def is_like(self, error: "DocumentFault") -> bool:
+        """Return whether an error in a trial repeats this fault; a batch of one may cause other errors."""
+        return error.origin == self.origin or error.detail == self.detail
 
     @property
     def subject(self) -> str:
