@@ -21,7 +21,7 @@ from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.plan_view import RunPlan, load_for_plan, show_plan
 from tokenmill.api.runs import Run
 from tokenmill.errors import ConfigError, JobError
-from tokenmill.executors.backends.main_module import without_main_module
+from tokenmill.executors.backends.main_module import names_in_main, without_main_module
 from tokenmill.executors.control.trust import trust_scope
 from tokenmill.executors.inputs.cache import cached_listings
 from tokenmill.executors.job import Recipe
@@ -177,7 +177,7 @@ def _refuse_main_module(recipe: Recipe, placement: PlacementOptions) -> None:
     """Refuse code of the calling script or notebook in a job that another process would run."""
     for job in recipe.jobs:
         is_here = placement.executor == "local" and not (job.layout == "gang" and job.resources.tasks > 1)
-        if not is_here and (name := next(_names_in_main([job.entry, job.config]), "")):
+        if not is_here and (name := next(names_in_main([job.entry, job.config]), "")):
             raise ConfigError(
                 "a job names code of this script or notebook, which other processes cannot import",
                 where=f"job {job.name}",
@@ -186,11 +186,3 @@ def _refuse_main_module(recipe: Recipe, placement: PlacementOptions) -> None:
                 fix='move it into a file on PYTHONPATH; or pass executor="local", which runs jobs of one '
                 "rank in this process",
             )
-
-
-def _names_in_main(value: object) -> Iterator[str]:
-    if isinstance(value, str) and value.startswith(("__main__.", "__main__:")):
-        yield value
-    elif isinstance(value, Mapping | list | tuple):
-        for item in value.values() if isinstance(value, Mapping) else value:
-            yield from _names_in_main(item)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from tokenmill.executors.attempt import TaskPosition, new_record, run_watched
 from tokenmill.executors.documents.faults import needs_isolation, resume_search
-from tokenmill.executors.documents.isolation import run_isolated
+from tokenmill.executors.documents.isolation import can_isolate, run_isolated
 from tokenmill.executors.documents.watch import DocumentWatch
 from tokenmill.executors.failures import memory_cap
 from tokenmill.executors.job import Shard
@@ -207,7 +207,8 @@ class _ArrayTask:
         is_at_cap = record["memory_bytes"] >= memory_cap(resources)
         search = resume_search(earlier, folder.plan_inputs, resources.max_lost)
         watch = DocumentWatch(search=search, is_at_memory_cap=is_at_cap)
-        if needs_isolation(earlier, num_alive=num_alive, is_at_memory_cap=is_at_cap):
+        has_died = needs_isolation(earlier, num_alive=num_alive, is_at_memory_cap=is_at_cap)
+        if has_died and can_isolate(folder.job, self._place):
             return run_isolated(folder, shard, self._place, self._stop, record=record, watch=watch)
         stop = self._stop.requested
         return run_watched(folder, shard, self._place, stop, self._heartbeat, record=record, watch=watch)

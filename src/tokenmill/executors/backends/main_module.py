@@ -8,7 +8,7 @@ import contextlib
 import multiprocessing.util
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from importlib.machinery import ModuleSpec
 from multiprocessing.process import BaseProcess
@@ -45,6 +45,15 @@ def _safe_path() -> Iterator[None]:
         yield
     finally:
         names["_args_from_interpreter_flags"] = own_flags
+
+
+def names_in_main(value: object) -> Iterator[str]:
+    """Yield the names of code in the running script or notebook that a job's values hold."""
+    if isinstance(value, str) and value.startswith(("__main__.", "__main__:")):
+        yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from names_in_main(item)
 
 
 def start_process(process: BaseProcess) -> None:

@@ -23,12 +23,12 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.attempt import TaskPosition, run_watched
-from tokenmill.executors.backends.main_module import start_process
+from tokenmill.executors.backends.main_module import names_in_main, start_process, without_main_module
 from tokenmill.executors.documents.attempts import record_search_step
 from tokenmill.executors.documents.faults import DocumentFault, FaultSearch
 from tokenmill.executors.documents.stalls import StallTimer
 from tokenmill.executors.documents.watch import DocumentWatch, SearchStep, Work, describe_work
-from tokenmill.executors.job import Shard
+from tokenmill.executors.job import Job, Shard
 from tokenmill.executors.leases import HEARTBEATS_PER_LEASE, peak_rss_bytes
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.secrets import Redactor
@@ -69,6 +69,11 @@ class _Marker:
         return work if self._last_read == before else None
 
 
+def can_isolate(job: Job, place: TaskPosition) -> bool:
+    """Return whether a child can run the job; it cannot import the driver's script or notebook."""
+    return not (place.in_driver and any(names_in_main([job.entry, job.config])))
+
+
 def run_isolated(
     folder: JobFolder,
     shard: Shard,
@@ -83,8 +88,10 @@ def run_isolated(
     child = multiprocessing.get_context("spawn").Process(
         target=_child_main,
         args=(folder.url, folder.redactor, shard, replace(place, world=None), record, watch, marker),
+        kwargs={"start_method": multiprocessing.get_start_method()},
     )
-    start_process(child)
+    with without_main_module() if place.in_driver else contextlib.nullcontext():
+        start_process(child)
     try:
         stall = _wait(folder, shard.index, child, marker, watch.search, stop)
     finally:
@@ -174,8 +181,11 @@ def _child_main(
     record: Mapping[str, Any],
     watch: DocumentWatch,
     marker: _Marker,
+    *,
+    start_method: str,
 ) -> None:
     _end_with_parent(record["pid"])
+    multiprocessing.set_start_method(start_method, force=True)  # a block's own pool may depend on fork
     for number in (signal.SIGINT, signal.SIGUSR2):  # they reach all processes of a task; the parent decides
         signal.signal(number, signal.SIG_IGN)
     stop = Stop()
