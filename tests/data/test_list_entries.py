@@ -31,6 +31,8 @@ SITES = [
         ("urls", "a.test/p?id=5", "a.test/p?from=x&id=5", "a.test/p?id=55"),
         ("urls", "a.test/Émile", "a.test/%C3%89mile", "a.test/emile"),
         ("urls", "a.test/#/me", "a.test/#/me/cv", "a.test/other"),
+        ("urls", "a.test/AT", "a.test/AT?x&y", "a.test/AT&T"),
+        ("urls", "a.test/%2A/my%20cv", "a.test/*/my cv", "a.test/x/my cv"),
         ("hard_words", "Glück", "a.test/gl%C3%BCck", "a.test/gl"),
         ("substrings", "Pill-Shop", "a.test/pill_shop", "a.test/pill"),
     ],
@@ -58,6 +60,8 @@ def test_international_domains_equal_those_of_the_package_idna(domain):
         *(("urls", text) for text in ("/cv", "a.test/*/cv", "a.test/cv,", "https:/a.test", "a.test/\ufffd")),
         ("hard_words", "two words"),
         ("substrings", "--"),
+        ("substrings", "c++"),
+        ("hard_words", "18+"),
     ],
 )
 def test_an_entry_that_cannot_match_is_refused(kind, entry):

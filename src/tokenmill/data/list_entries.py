@@ -27,14 +27,16 @@ _URL = re.compile(
 _HOSTS_ADDRESS = re.compile(r"^(?:0\.0\.0\.0|127\.0\.0\.1)\s+")
 _COMMENT = re.compile(r"\s#")
 _BOUNDARY = re.compile("[/?&;#]")
+_MIN_REMAINDER_BYTES = 3
+"""Less than this, which is what remains of ``c++`` or ``18+`` without punctuation, is in countless URLs."""
 _SEVERAL = re.compile(r"[\s*\ufffd]|[,;](?:https?://|$)")
 """Signs of a pattern, of several entries in a line, or of another encoding."""
 _EXPECTED = {
     "domains": "one domain, such as example.org or *.example.org; a page belongs in urls",
-    "urls": "one URL without spaces or inner wildcards, such as example.org/page",
+    "urls": "one URL without inner wildcards, such as example.org/page; a space is %20, and an asterisk %2A",
     "hard_words": "one word of letters and digits; several words belong in substrings",
     "soft_words": "one word of letters and digits",
-    "substrings": "letters or digits",
+    "substrings": "letters or digits; at least three if there is punctuation, which is ignored",
 }
 
 
@@ -62,6 +64,8 @@ def normalize_entry(kind: str, text: str, where: str) -> str:
     else:
         words = list(filter(None, WORD_BREAKS.split(entry)))
         normal = "".join(words) if kind == "substrings" or len(words) == 1 else ""
+        if normal != entry and len(normal.encode()) < _MIN_REMAINDER_BYTES:
+            normal = ""
     if not normal or "\ufffd" in entry:
         raise ConfigError(
             "an entry of a blocklist can never match",
@@ -165,6 +169,8 @@ def list_pages(host: str, rest: str) -> list[str]:
     ['a.test/cv?x=1&id=2', 'a.test', 'a.test/cv', 'a.test/cv?x=1', 'a.test/cv?id=2']
     """
     page = host.removeprefix("www.") + rest
-    above = [page[: match.start()] for match in itertools.islice(_BOUNDARY.finditer(page), _MAX_PARTS)]
     path, _, query = page.partition("?")
+    ends = itertools.islice(_BOUNDARY.finditer(page), _MAX_PARTS)
+    # In a path, an ampersand is part of a name.
+    above = [page[: end.start()] for end in ends if end[0] != "&" or end.start() > len(path)]
     return [page, *above, *(f"{path}?{parameter}" for parameter in query.split("&", _MAX_PARTS)[1:])]
