@@ -6,6 +6,7 @@ attempt, and ``executors.documents`` decides what the next one skips.
 
 import itertools
 import math
+import re
 import threading
 import time
 import traceback
@@ -42,6 +43,10 @@ attempts. It is bounded because a block may be slow to start, which it does anew
 _MAX_CAUSES = 16
 _GPU_ERRORS = ("OutOfMemoryError", "AcceleratorError")
 """Errors of torch that depend on the state of the GPU."""
+_MACHINE_MESSAGE = re.compile(r"(CUDA|HIP|cuDNN) error|(The \w+ operation )?timed out$")
+"""Messages of a GPU's libraries and of sockets, whose errors have no class or number of their own."""
+_BUSY_STATUSES = (408, 429, 502, 503, 504)
+"""HTTP statuses that describe the server, whatever it was asked."""
 
 
 class DocumentGuard:
@@ -267,10 +272,18 @@ def _is_from_machine(error: BaseException) -> bool:
             break
         if isinstance(cause, ConnectionError) or (isinstance(cause, OSError) and cause.errno is not None):
             return True
-        if type(cause).__name__ in _GPU_ERRORS:
+        if type(cause).__name__ in _GPU_ERRORS or _http_status(cause) in _BUSY_STATUSES:
+            return True
+        if isinstance(cause, RuntimeError | TimeoutError) and _MACHINE_MESSAGE.match(str(cause)):
             return True
         cause = cause.__cause__ or cause.__context__
     return False
+
+
+def _http_status(error: BaseException) -> object:
+    """Return the status in an error of urllib or aiohttp, or else of requests or httpx."""
+    response = vars(error).get("response")
+    return getattr(error, "status", None) or getattr(response, "status_code", None)
 
 
 def _describe_error(work: Work, error: BaseException) -> DocumentFault:

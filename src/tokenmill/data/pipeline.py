@@ -285,6 +285,7 @@ def _drain(
                 kept.write(document)
         except FormatError as error:  # a block has left a value that JSON cannot hold
             writer_guard.skip(document, error)
+            counters.add("writer/dropped/raised", 1)
             on_drop(document, "writer", "raised")
         else:
             samples.keep(document)

@@ -4,6 +4,7 @@ import errno
 import json
 import os
 from dataclasses import replace
+from urllib.error import HTTPError
 
 import pytest
 from entries import lab_site
@@ -239,12 +240,28 @@ def raising(error, times):
 
 
 @BLOCKS
-@pytest.mark.parametrize("error", [OSError(errno.EIO, "I/O"), ConnectionError(), MemoryError()], ids=repr)
+@pytest.mark.parametrize(
+    "error",
+    [
+        OSError(errno.EIO, "I/O"),
+        ConnectionError(),
+        MemoryError(),
+        TimeoutError("timed out"),
+        HTTPError("", 503, "busy", {}, None),
+        RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED"),
+    ],
+    ids=repr,
+)
 def test_faults_of_the_machine_are_retried_and_skip_nothing(tmp_path, monkeypatch, block, error):
     monkeypatch.setitem(documents_blocks.FAULTS, "raise", raising(error, 1))
     corpus = Corpus(tmp_path, {2: "raise"})
     corpus.run(block)
     assert len(corpus.kept()) == 400
+
+
+def test_a_document_that_a_server_refuses_is_skipped(tmp_path, monkeypatch):
+    monkeypatch.setitem(documents_blocks.FAULTS, "raise", raising(HTTPError("", 413, "large", {}, None), 1))
+    assert Corpus(tmp_path, {2: "raise"}).run(FILTER)["skipped_documents/raised"] == 1
 
 
 def test_a_document_is_too_large_only_when_the_memory_cannot_grow(tmp_path, monkeypatch):
@@ -265,6 +282,8 @@ def test_values_that_json_cannot_hold(tmp_path):
     corpus.run({"kind": "lambda", "function": "failing_blocks.leave_bad_values"})
     assert corpus.rejected() == {"doc-0": "raised", "doc-3": "raised"}
     assert len(corpus.kept()) == 398
+    (row,) = collect(corpus.url)["funnel"]
+    assert (row["documents"], row["dropped"]) == (398, [["writer: raised", 2]])
 
 
 def test_minhash_skips_the_document(tmp_path, monkeypatch):
