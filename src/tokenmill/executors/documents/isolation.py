@@ -16,7 +16,7 @@ import signal
 import sys
 import time
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from multiprocessing.process import BaseProcess
 from typing import Any
 
@@ -42,6 +42,15 @@ _GRACE_SECONDS = 2.0
 _NEAR_MEMORY = 0.8
 """Share of the task's memory from which a SIGKILL is taken for the kernel's; not all memory is resident."""
 _PR_SET_PDEATHSIG = 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Inherited:
+    """State of the task's process that a spawned child would lose."""
+
+    redactor: Redactor
+    start_method: str
+    """That of ``multiprocessing``; a block's own pool may depend on ``fork``."""
 
 
 class _Marker:
@@ -85,10 +94,10 @@ def run_isolated(
 ) -> str:
     """Attempt a shard in a child process; returns the outcome, as ``run_watched`` does."""
     marker = _Marker()
+    inherited = _Inherited(redactor=folder.redactor, start_method=multiprocessing.get_start_method())
     child = multiprocessing.get_context("spawn").Process(
         target=_child_main,
-        args=(folder.url, folder.redactor, shard, replace(place, world=None), record, watch, marker),
-        kwargs={"start_method": multiprocessing.get_start_method()},
+        args=(folder.url, inherited, shard, replace(place, world=None), record, watch, marker),
     )
     with without_main_module() if place.in_driver else contextlib.nullcontext():
         start_process(child)
@@ -175,26 +184,24 @@ def _record_death(
 
 def _child_main(
     job_url: str,
-    redactor: Redactor,
+    inherited: _Inherited,
     shard: Shard,
     place: TaskPosition,
     record: Mapping[str, Any],
     watch: DocumentWatch,
     marker: _Marker,
-    *,
-    start_method: str,
 ) -> None:
     _end_with_parent(record["pid"])
-    multiprocessing.set_start_method(start_method, force=True)  # a block's own pool may depend on fork
+    multiprocessing.set_start_method(inherited.start_method, force=True)
     for number in (signal.SIGINT, signal.SIGUSR2):  # they reach all processes of a task; the parent decides
         signal.signal(number, signal.SIG_IGN)
     stop = Stop()
     stop.install_handlers()
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # the first death has left a core, if any is wanted
     folder = JobFolder(job_url)
-    folder.redactor = redactor
-    sys.stdout = redactor.stream(sys.stdout)
-    sys.stderr = redactor.stream(sys.stderr)
+    folder.redactor = inherited.redactor
+    sys.stdout = folder.redactor.stream(sys.stdout)
+    sys.stderr = folder.redactor.stream(sys.stderr)
     _log_fatal_stacks(folder.log_url(shard.index, record["attempt"]))
     watch.on_work = marker.write
     run_watched(folder, shard, place, stop.requested, record=record, watch=watch)
