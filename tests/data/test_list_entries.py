@@ -29,6 +29,8 @@ SITES = [
         ("urls", "http://www.a.test/CV/#top", "a.test/cv/2020", "a.test/cvs"),
         ("urls", "a.test/cv", "www.a.test/cv/?print=1", "a.test/"),
         ("urls", "a.test/p?id=5", "a.test/p?from=x&id=5", "a.test/p?id=55"),
+        ("urls", "a.test/cv/?utm_source=mail&fbclid=1", "a.test/cv", "a.test/cvs?utm_source=mail"),
+        ("urls", "a.test/p?a=1&utm_id=2&b=3", "a.test/p?a=1&gclid=4&b=3", "a.test/p?a=1"),
         ("urls", "a.test/Émile", "a.test/%C3%89mile", "a.test/emile"),
         ("urls", "a.test/#/me", "a.test/#/me/cv", "a.test/other"),
         ("urls", "a.test/AT", "a.test/AT?x&y", "a.test/AT&T"),
@@ -117,9 +119,16 @@ def test_filters_that_judged_nothing_warn_once(tmp_path, capsys):
         assert warning in (tmp_path / "run/report.html").read_text()
 
 
-def test_a_shard_with_nothing_to_judge_is_only_a_note(tmp_path):
+def test_a_shard_with_nothing_to_judge_is_only_a_note(tmp_path, capsys):
     report = run_two_shards(tmp_path, {"license": "MIT", "url": "https://a.test/dropped/x/1"})
     rows = {figure["title"]: figure.get("rows") for figure in report["jobs"][0]["figures"]}
     assert not any(title.startswith("Warnings") for title in rows)
     assert "kept 1 of 2 documents" in rows["Unchecked documents in filter"][0][0]
     assert rows["Blocklist hits in filter"] == [["b.test/y", "urls", 0], ["a.test/dropped/x", "urls", 1]]
+    entry = "b.test/" + "long-" * 50 + "?from=mail"
+    rows["Blocklist hits in filter"][0][0] = entry
+    capsys.readouterr()
+    print_results(report)
+    printed = capsys.readouterr().out
+    assert "The block code_licence kept 1 of 2 documents unchecked" in printed
+    assert entry in printed

@@ -155,3 +155,12 @@ def test_a_list_of_an_earlier_release_keeps_its_matches(tmp_path):
         write_list(file, {kind: np.array([name_hash(text)], np.uint64) for kind, text in typed.items()}, {})
     block = Url(UrlConfig(list_path=str(tmp_path / "list")))
     assert all(block.judge(Document(id="a", text="", url=f"http://{text}/")) for text in typed.values())
+
+
+def test_urls_txt_has_pages_and_domains(compile_files):
+    lines = b"https://www.a.test/cv # asked in May\nb.test\n"
+    with pytest.raises(ConfigError, match=r"(?s)named urls.txt.*block nothing"):
+        compile_files({"takedowns.txt": lines})
+    found = open_list(compile_files({"urls.txt": lines}))
+    assert found.holds("urls", "a.test/cv")
+    assert found.counted == {"domains": ["b.test"], "urls": ["a.test/cv"]}

@@ -27,6 +27,8 @@ _URL = re.compile(
 _HOSTS_ADDRESS = re.compile(r"^(?:0\.0\.0\.0|127\.0\.0\.1)\s+")
 _COMMENT = re.compile(r"\s#")
 _BOUNDARY = re.compile("[/?&;#]")
+_TRACKING = re.compile(r"(?:utm_\w+|fbclid|gclid|msclkid|mc_cid|mc_eid)=")
+"""Parameters that say where a link was clicked, and not which page it names."""
 _MIN_REMAINDER_BYTES = 3
 """Less than this, which is what remains of ``c++`` or ``18+`` without punctuation, is in countless URLs."""
 _SEVERAL = re.compile(r"[\s*\ufffd]|[,;](?:https?://|$)")
@@ -47,6 +49,10 @@ def clean_entry(text: str) -> str:
     return " ".join(text.lower().split())
 
 
+def _strip_entry(text: str) -> str:
+    return _COMMENT.split(clean_entry(text))[0].strip("\"'<>")
+
+
 def normalize_entry(kind: str, text: str, where: str) -> str:
     """Return the form in which an entry of the URL filter is compared.
 
@@ -56,7 +62,7 @@ def normalize_entry(kind: str, text: str, where: str) -> str:
     Raises:
         ConfigError: the entry could never match.
     """
-    entry = _COMMENT.split(clean_entry(text))[0].strip("\"'<>")
+    entry = _strip_entry(text)
     if kind == "domains":
         normal = _normalize_domain(entry)
     elif kind == "urls":
@@ -67,20 +73,31 @@ def normalize_entry(kind: str, text: str, where: str) -> str:
         if normal != entry and len(normal.encode()) < _MIN_REMAINDER_BYTES:
             normal = ""
     if not normal or "\ufffd" in entry:
+        fix = "correct or remove the entry"
+        if "\ufffd" in entry:
+            fix = "save the file as UTF-8"
+        elif kind == "domains" and _normalize_url(entry):
+            fix = "move pages to the option urls, or to a file named urls.txt in the input url_lists"
         raise ConfigError(
             "an entry of a blocklist can never match",
             where=where,
             expected=_EXPECTED[kind],
             got=f"{text!r:.200}",
-            fix="save the file as UTF-8" if "\ufffd" in entry else "correct or remove the entry",
+            fix=fix,
         )
     return normal
 
 
 def read_entries(
-    kind: str, url: str, on_invalid: Callable[[ConfigError], None] | None = None
+    kind: str,
+    url: str,
+    on_invalid: Callable[[ConfigError], None] | None = None,
+    on_page: Callable[[str], None] | None = None,
 ) -> Iterator[str]:
-    """Yield the normalized entries of a file; an invalid one goes to ``on_invalid``, or else is raised."""
+    """Yield the normalized entries of a file; an invalid one goes to ``on_invalid``, or else is raised.
+
+    With ``on_page``, a page among domains is valid and goes there, normalized as a URL.
+    """
     for number, line in enumerate(text_lines(url), 1):
         if kind == "domains" and _DOMAIN.fullmatch(line):  # nearly all of a list of millions
             yield line
@@ -90,9 +107,12 @@ def read_entries(
         try:
             yield normalize_entry(kind, line, f"{url}, line {number}")
         except ConfigError as error:
-            if on_invalid is None:
+            if on_page and (page := _normalize_url(_strip_entry(line))):
+                on_page(page)
+            elif on_invalid:
+                on_invalid(error)
+            else:
                 raise
-            on_invalid(error)
 
 
 def _normalize_domain(entry: str) -> str:
@@ -127,6 +147,8 @@ def _is_ipv6(text: str) -> bool:
 def split_url(url: str) -> tuple[str, str]:
     """Return the host in ASCII, and the decoded path with its query, of a URL in lower case.
 
+    Tracking parameters are left out.
+
     >>> split_url("https://me@a.test.:8080/caf%c3%a9/?page=2#top")
     ('a.test', '/café?page=2')
     """
@@ -139,6 +161,7 @@ def split_url(url: str) -> tuple[str, str]:
     rest, _, fragment = match[2].partition("#")
     path, _, query = rest.partition("?")
     rest = path.rstrip("/")
+    query = "&".join(itertools.filterfalse(_TRACKING.match, query.split("&")))
     if query:
         rest += "?" + query.rstrip("/")
     if fragment.startswith(("/", "!")):  # a route names a page; without it an entry would ban the whole site

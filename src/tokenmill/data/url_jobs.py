@@ -47,13 +47,16 @@ def run_compile(config: CompileUrlsConfig, task: Task) -> None:
     short_lists = []
     files = _choose_files(config, task)
     for kind, piece in files:
-        lines = _read_file(kind, piece, config, task)
+        pages: list[str] = []
+        lines = _read_file(kind, piece, config, task, pages)
         first = list(islice(lines, MAX_COUNTED + 1))
-        if not first:
+        if not first and not pages:
             _warn(task, f"The list {piece.name} has no entries.")
         if kind in HASHED:
             entries[kind].extend(map(name_hash, chain(first, lines)))
             short_lists.append((kind, first))
+            entries["urls"].extend(map(name_hash, pages))
+            short_lists.append(("urls", pages[: MAX_COUNTED + 1]))
         else:
             words[kind].update(first, lines)
     hashes = {kind: np.unique(np.frombuffer(values, np.uint64)) for kind, values in entries.items()}
@@ -99,16 +102,21 @@ def _choose_files(config: CompileUrlsConfig, task: Task) -> list[tuple[str, Piec
     return files
 
 
-def _read_file(kind: str, piece: Piece, config: CompileUrlsConfig, task: Task) -> Iterator[str]:
+def _read_file(
+    kind: str, piece: Piece, config: CompileUrlsConfig, task: Task, pages: list[str]
+) -> Iterator[str]:
+    """Yield the entries of a file. ``urls.txt`` has domains like any NAME.txt, and also fills ``pages``."""
+    has_pages = piece.name.removesuffix(".gz").rpartition("/")[2] == "urls.txt"
     places = []
 
     def on_invalid(error: ConfigError) -> None:
         if not config.skip_invalid:
-            error.fill(error.fix, f"{error.fix}, or --set jobs.JOB.config.skip_invalid=true")
+            skip = "--set jobs.JOB.config.skip_invalid=true discards such entries, so they block nothing"
+            error.fill(error.fix, f"{error.fix}; {skip}")
             raise error
         places.append(error.where)
 
-    yield from read_entries(kind, piece.url, on_invalid)
+    yield from read_entries(kind, piece.url, on_invalid, pages.append if has_pages else None)
     if places:
         task.counters.add("urls/invalid", len(places))
         _warn(task, f"Entries that can never match were skipped ({len(places):,}), the first in {places[0]}.")

@@ -8,7 +8,8 @@ length divided by 2 ** 64.
 Source files are recognised by name and may be gzipped; lines that begin with # are comments::
 
     CATEGORY/domains  CATEGORY/urls       as in the lists of the University of Toulouse (dsi.ut-capitole.fr)
-    hard_words  soft_words  substrings    see ``filters.url``
+    hard_words  soft_words  substrings    also with .txt; see ``filters.url``
+    urls.txt                              URLs and domains
     NAME.txt                              domains
 """
 

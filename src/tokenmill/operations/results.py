@@ -20,7 +20,7 @@ from tokenmill.html.units import counted
 from tokenmill.operations.funnel import language_warnings
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.report_sections.consent import consent_figures
-from tokenmill.operations.report_sections.protection import HITS_TITLE
+from tokenmill.operations.report_sections.protection import HITS_TITLE, UNCHECKED_TITLE
 from tokenmill.operations.sweep import print_sweep
 from tokenmill.operations.tables import (
     print_funnel,
@@ -42,6 +42,7 @@ _ALWAYS = (
     "Quality buckets",
     "Agreement with ",
     "Warnings",
+    UNCHECKED_TITLE,
     HITS_TITLE,
     "Options of ",
     "Held-out loss before",
@@ -112,6 +113,8 @@ def print_results(report: Mapping[str, Any]) -> None:
         if figure["title"] == _SCORECARD:  # no model may be cut off
             print_heading(_SCORECARD)
             print_table(figure["columns"], figure["rows"])
+        elif figure["kind"] == "table" and figure["title"].startswith(HITS_TITLE):
+            _print_hits(figure)
         elif figure["kind"] == "table":
             _print_table(figure)
         elif figure["kind"] == "texts":
@@ -217,6 +220,17 @@ def _print_table(figure: Mapping[str, Any]) -> None:
             for cell, width, is_left in zip(row, widths, is_text, strict=False)
         ]
         print("  ".join(["", *aligned]).rstrip())
+    if len(rows) > _MAX_ROWS:
+        print(f"  and {len(rows) - _MAX_ROWS:,} more rows in the report")
+
+
+def _print_hits(figure: Mapping[str, Any]) -> None:
+    """Print blocklist entries last in their lines and whole, since the cause of a miss may be at the end."""
+    rows = figure["rows"]
+    print_heading(figure["title"])
+    print(f"  documents  {'list':<10}  entry")
+    for entry, kind, count in rows[:_MAX_ROWS]:
+        print(f"  {count:>9,}  {kind:<10}  {entry}")
     if len(rows) > _MAX_ROWS:
         print(f"  and {len(rows) - _MAX_ROWS:,} more rows in the report")
 

@@ -13,7 +13,10 @@ from tokenmill.data.filters.code_origin import (
     CodeLicenceConfig,
     is_allowed,
 )
+from tokenmill.data.filters.licence_names import KNOWN, find_id
 from tokenmill.errors import ConfigError
+from tokenmill.operations.report_sections.protection import protection_figures
+from tokenmill.telemetry import Counters
 
 
 @pytest.mark.parametrize(
@@ -125,3 +128,29 @@ def test_a_licence_of_another_type_is_refused(value):
     document = Document(id="a", text="", metadata={"license": value})
     with pytest.raises(ConfigError, match="document 'a', metadata license"):
         CodeLicence(CodeLicenceConfig(keep_unknown=True)).judge(document)
+
+
+@pytest.mark.parametrize(("option", "key"), [("licence", "License"), ("Terms", "TERMS")])
+def test_licence_keys_are_read_in_any_case(option, key):
+    block = CodeLicence(CodeLicenceConfig(licence_key=option, keep_unknown=True))
+    assert block.judge(Document(id="a", text="", metadata={"licence": "MIT", key: "GPL-3.0"})) == "licence"
+
+
+def test_allowed_licences_are_normalized_or_warned_of():
+    names = ("mit", "Apache 2.0", "BSD-3", "MPL-2.0", "Own", "Apachee-2.0")
+    block = CodeLicence(CodeLicenceConfig(licences=names))
+    for licence in ("MIT", "Apache-2.0", "BSD-3-Clause", "BSD-3", "own OR GPL-3.0"):
+        assert block.judge(Document(id="a", text="", metadata={"licence": licence})) is None
+    assert block.judge(Document(id="a", text="", metadata={"licence": "BSD-3-Clause-Clear"}))
+    counters = Counters()
+    block.tally.write(counters, "code_licence")
+    [figure] = protection_figures("filter", counters.values, is_complete=True)
+    [[warning]] = figure["rows"]
+    assert "'Apachee-2.0' of code_licence.licences" in warning
+    assert warning.endswith("The nearest is Apache-2.0.")
+    assert not protection_figures("filter", counters.values, is_complete=False)
+
+
+def test_known_ids_are_those_of_spdx_and_no_id_is_taken_for_another():
+    ids = [each["id"] for each in pytest.importorskip("packaging.licenses._spdx").LICENSES.values()]
+    assert {name: find_id(name) for name in ids if find_id(name)} == {name: name for name in KNOWN}

@@ -12,17 +12,19 @@ KEYS = ("licence", "license", "licences", "licenses", "detected_licenses", "max_
 
 
 def read_licences(document: Document, key: str = "licence") -> list[str]:
-    """Return the licence expressions under ``key``; the default means all of ``KEYS``.
+    """Return the licence expressions under ``key`` in any letter case; the default means all of ``KEYS``.
 
     Raises:
         ConfigError: a value is neither a text nor a list of texts.
     """
-    names = (
-        KEYS if key == "licence" else (key, key.replace("licens", "licenc"), key.replace("licenc", "licens"))
-    )
+    names: tuple[str, ...] = KEYS
+    if key != "licence":
+        key = key.lower()
+        names = (key, key.replace("licens", "licenc"), key.replace("licenc", "licens"))
     found = []
-    for name in dict.fromkeys(names):
-        value = document.metadata.get(name)
+    for name, value in document.metadata.items():
+        if str(name).lower() not in names:
+            continue
         for item in value if isinstance(value, list | tuple) else [value]:
             is_gap = item is None or (isinstance(item, float) and math.isnan(item))  # NaN is pandas' gap
             if isinstance(item, str):

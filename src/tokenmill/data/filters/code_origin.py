@@ -9,21 +9,17 @@ the common ones.
 import re
 from dataclasses import dataclass
 from typing import Literal
+from urllib.parse import quote
 
 from tokenmill.data.consent.stated_licences import read_licences
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.code_languages import LANGUAGES, language_of
+from tokenmill.data.filters.licence_names import PERMISSIVE, find_id, find_nearest_id
 from tokenmill.errors import ConfigError
 
 __all__ = ["CodeLanguage", "CodeLanguageConfig", "CodeLicence", "CodeLicenceConfig"]
 
-PERMISSIVE = (
-    *("0BSD", "AFL-3.0", "Apache-1.1", "Apache-2.0", "Artistic-2.0", "BlueOak-1.0.0", "BSD-1-Clause"),
-    *("BSD-2-Clause", "BSD-2-Clause-Patent", "BSD-3-Clause", "BSD-3-Clause-Clear", "BSL-1.0", "CC0-1.0"),
-    *("ECL-2.0", "ISC", "MIT", "MIT-0", "MulanPSL-2.0", "NCSA", "PostgreSQL", "PSF-2.0", "Python-2.0"),
-    *("Ruby", "TCL", "Unicode-DFS-2016", "Unlicense", "UPL-1.0", "W3C", "WTFPL", "X11", "Zlib", "ZPL-2.1"),
-)
 _OPERATORS = re.compile(r"\(|\)|[^\s()]+")
 
 
@@ -93,7 +89,18 @@ class CodeLicence(Filter):
     def __init__(self, config: CodeLicenceConfig) -> None:
         super().__init__(config.kind)
         self._config = config
-        self._allowed = frozenset(name.lower() for name in config.licences)
+        # A name also counts as it was typed, since a data set may spell it that way.
+        allowed = {name.lower() for name in config.licences}
+        self._unknown_events: dict[str, str] = {}
+        for name in config.licences:
+            if known := find_id(name):
+                allowed.add(known.lower())
+            else:
+                event = f"{quote(name, safe='')}/{find_nearest_id(name) or '-'}/licence_hits"
+                self._unknown_events[name.lower()] = event
+        self._allowed = frozenset(allowed)
+        for event in self._unknown_events.values():
+            self.tally.event(event, 0)
 
     def judge(self, document: Document) -> str | None:
         """Evaluate the licence expressions; raises ConfigError for a value of another type."""
@@ -103,11 +110,20 @@ class CodeLicence(Filter):
                 return "no_licence"
             self.tally.event("unjudged/no_licence")
             return None
+        if self._unknown_events:
+            self._count_unknown(expressions)
         try:
             allowed = all(is_allowed(expression, self._allowed) for expression in expressions)
         except ValueError:
             return "unreadable_licence"
         return None if allowed else "licence"
+
+    def _count_unknown(self, expressions: list[str]) -> None:
+        """Count hits of the allowed names that are no known id; the report warns of those without any."""
+        tokens = set(_OPERATORS.findall(" ".join(expressions).lower()))
+        for name, event in self._unknown_events.items():
+            if name in tokens or f"{name}+" in tokens:
+                self.tally.event(event)
 
 
 def is_allowed(expression: str, licences: frozenset[str]) -> bool:

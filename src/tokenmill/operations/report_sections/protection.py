@@ -2,6 +2,7 @@
 
 BLOCK/unjudged/REASON        documents that a block kept because it had nothing to judge them by
 BLOCK/KIND/ENTRY/entry_hits  documents that an entry of a short blocklist matched; the entry is URL-quoted
+BLOCK/ENTRY/ID/licence_hits  the same for an allowed licence that is no known id; ID is the nearest, or -
 """
 
 from collections.abc import Mapping
@@ -14,6 +15,7 @@ from tokenmill.telemetry import Report
 __all__: list[str] = []
 
 HITS_TITLE = "Blocklist hits in "
+UNCHECKED_TITLE = "Unchecked documents in "
 _REASONS = {
     "no_licence": ("the metadata has no licence", "Name its key in the block's option licence_key."),
     "no_url": ("the URL is missing", "Name its column with --set jobs.JOB.config.reader.url_key=NAME."),
@@ -51,10 +53,25 @@ def protection_figures(job: str, counters: Mapping[str, float], *, is_complete: 
     if warnings:
         report.note(f"Warnings of {job} about unchecked documents", *warnings, kind="warning")
     if notes:
-        report.note(f"Unchecked documents in {job}", *notes)
+        report.note(UNCHECKED_TITLE + job, *notes)
+    if is_complete and (unmatched := _describe_unmatched_licences(counters)):
+        report.note(f"Warnings of {job} about licences", *unmatched, kind="warning")
     if rows := _list_hits(counters):
         report.table(HITS_TITLE + job, columns=["entry", "list", "documents"], rows=rows)
     return report.figures
+
+
+def _describe_unmatched_licences(counters: Mapping[str, float]) -> list[str]:
+    warnings = []
+    for name, count in sorted(counters.items()):
+        match name.split("/"):
+            case [block, entry, nearest, "licence_hits"] if not count:
+                fix = "Check it at spdx.org/licenses." if nearest == "-" else f"The nearest is {nearest}."
+                warnings.append(
+                    f"The entry {unquote(entry)!r} of {block}.licences matched no document, and is none of "
+                    f"the common SPDX ids. {fix}"
+                )
+    return warnings
 
 
 def _list_hits(counters: Mapping[str, float]) -> list[list[Any]]:
