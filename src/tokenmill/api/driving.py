@@ -320,6 +320,7 @@ def _drive_and_report(
         if watcher is not None and (final := watcher.poll(latest)):
             notifier.tick(final)
             page = reports.write_report(run_dir, notifier.redactor)
+            notifier.count_warnings()
             if work.shows_results or error is not None:
                 _show_results(run_dir, final, page, error, output)
 

@@ -25,6 +25,7 @@ from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.alerts.relay import Relay, warning_on_error
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import state_of_run
+from tokenmill.operations.report_sections.run_warnings import list_warnings
 from tokenmill.operations.watch import JobView
 
 if TYPE_CHECKING:
@@ -203,6 +204,7 @@ class Notifier:
         self._statuses: Sequence[JobStatus] = ()
         self._views: Sequence[JobView] = ()
         self._warned = False
+        self._num_warnings = 0
 
     def __enter__(self) -> Self:
         # a filter, since a handler would stop Python from printing the driver's other warnings
@@ -250,6 +252,14 @@ class Notifier:
             if not self._warned:
                 _warn(str(error))
             self._warned = True
+
+    def count_warnings(self) -> None:
+        """Keep the number of warnings for the end, from the report that has just been written."""
+        if not self._channels:
+            return
+        with warning_on_error(self._warn, "the notification does not count the run's warnings"):
+            report = storage.read_json(storage.join(self._run_url, "report.json"))
+            self._num_warnings = len(list_warnings(report))
 
     def end(self, views: Sequence[JobView], error: BaseException | None = None) -> None:
         """Notify all targets that the run has ended; for callers that use no context."""
@@ -306,6 +316,7 @@ class Notifier:
             failures=failures,
             seconds=max(0.0, time.time() - self._run.get("created", time.time())),
             usage=asdict(total([view.usage for view in self._views])),
+            num_warnings=self._num_warnings,
         )
         notify.send_all(self._channels, notice, self.redactor, _warn)
 

@@ -89,6 +89,8 @@ pre { background: var(--paper); border: 1px solid var(--line); border-radius: 8p
   margin: 0; overflow-x: auto;
   font: 12.5px/1.45 ui-monospace, "DejaVu Sans Mono", monospace; max-height: 30em }
 .failure { border-left: 4px solid var(--bad); padding-left: 14px; margin-bottom: 16px }
+.run-warnings { border-left: 4px solid var(--p1); padding-left: 14px; margin: 16px 0 }
+.run-warnings p { margin: 4px 0; overflow-wrap: anywhere }
 .failure > pre { white-space: pre-wrap; overflow-wrap: anywhere }
 text { fill: var(--ink);
   font: 12px system-ui, -apple-system, "Segoe UI", Roboto, "DejaVu Sans", sans-serif }

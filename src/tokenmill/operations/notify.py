@@ -33,7 +33,7 @@ from tokenmill.executors.backends.slurm.site import Mail
 from tokenmill.executors.events import Event
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.secrets.declared import webhook_secrets
-from tokenmill.html.units import duration, hours, moment, price, printable
+from tokenmill.html.units import counted, duration, hours, moment, price, printable
 from tokenmill.object_store.retries import Backoff, read_retry_after
 from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.alerts.webhook import RejectionError, UnconfirmedError, parse_url, post
@@ -69,11 +69,16 @@ class Notice:
     """Time since the run was created."""
     usage: Mapping[str, Any] = field(default_factory=dict)
     """Values of ``cost.Usage``."""
+    num_warnings: int = 0
+    """Number of warnings at the top of the report."""
 
     def title(self) -> str:
         """Return a summary in one line."""
         complete = sum(job["state"] == "complete" for job in self.jobs)
-        return f"{self.recipe} {self.state}: {complete} of {len(self.jobs)} jobs complete"
+        title = f"{self.recipe} {self.state}: {complete} of {len(self.jobs)} jobs complete"
+        if self.num_warnings:
+            title += f", {counted(self.num_warnings, 'warning')} in report.html"
+        return title
 
     def text(self) -> str:
         """Return the message for a chat."""
@@ -107,6 +112,7 @@ class Notice:
             "seconds": round(self.seconds, 3),
             "jobs": [dict(job) for job in self.jobs],
             "failures": list(self.failures),
+            "num_warnings": self.num_warnings,
             "usage": dict(self.usage),
             "text": self.text(),
             "content": self.text(),

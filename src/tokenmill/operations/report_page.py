@@ -10,6 +10,7 @@ from tokenmill.operations.report_sections.data import data_html
 from tokenmill.operations.report_sections.jobs import job_html
 from tokenmill.operations.report_sections.parts import PASSING_STATES, fact_list, pill
 from tokenmill.operations.report_sections.results import key_figures_html, opt_outs_html, results_html
+from tokenmill.operations.report_sections.run_warnings import warnings_html
 from tokenmill.operations.report_sections.scheduler import scheduler_html
 
 __all__: list[str] = []
@@ -61,7 +62,7 @@ def _header(report: Mapping[str, Any]) -> str:
     return (
         f'<header><p class="kicker">tokenmill</p><h1>{escape(run["recipe"])} '
         f"{pill(totals['state'], run['reported'])}</h1>{note}{facts}"
-        f"{''.join(map(_failure_notice, failed[:_MAX_FAILED_JOBS]))}</header>"
+        f"{''.join(map(_failure_notice, failed[:_MAX_FAILED_JOBS]))}{warnings_html(report)}</header>"
     )
 
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.executors.documents.watch import SKIPPED_COUNTER, SKIPPED_TITLE
+from tokenmill.executors.documents.watch import SKIPPED_TITLE
 from tokenmill.executors.inputs.other_runs import merge_command_of_run
 from tokenmill.executors.run_state import read_run
 from tokenmill.executors.secrets.streams import filtered_streams
@@ -21,6 +21,7 @@ from tokenmill.operations.funnel import language_warnings
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.report_sections.consent import consent_figures
 from tokenmill.operations.report_sections.protection import HITS_TITLE, UNCHECKED_TITLE
+from tokenmill.operations.report_sections.run_warnings import count_skipped
 from tokenmill.operations.sweep import print_sweep
 from tokenmill.operations.tables import (
     print_funnel,
@@ -135,7 +136,7 @@ def _print_skipped(job: Mapping[str, Any]) -> None:
     rows = [row for figure in job["figures"] if figure["title"] == SKIPPED_TITLE for row in figure["rows"]]
     if not rows:
         return
-    count = sum(int(value) for name, value in job["counters"].items() if name.startswith(SKIPPED_COUNTER))
+    count = count_skipped(job)
     print(f"\nwarning: {job['name']} skipped {counted(count, 'document')}")
     for row in rows[:_MAX_ROWS]:
         print(f"  {row[0]}")  # not wrapped, so that ids and URLs can be copied

@@ -8,6 +8,7 @@ jobs        the figures, counters and outputs of one job
 parts       small elements that these share
 curves      reads the curves of a training for ``collect``
 
+``run_warnings`` gathers the warnings of all jobs for the header.
 Texts come from web pages and from users: everything passes ``escape``.
 """
 

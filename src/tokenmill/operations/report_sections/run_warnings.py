@@ -1,0 +1,52 @@
+"""The warnings of all jobs of a run, for the top of its report and for the notification of its end."""
+
+from collections.abc import Mapping
+from html import escape
+from typing import Any
+
+from tokenmill.executors.documents.watch import SKIPPED_COUNTER, SKIPPED_TITLE
+from tokenmill.html.page import details
+from tokenmill.html.units import counted
+from tokenmill.operations.funnel import language_warnings
+from tokenmill.operations.report_sections.consent import consent_figures
+from tokenmill.operations.report_sections.protection import UNCHECKED_TITLE
+
+__all__: list[str] = []
+
+_MAX_SHOWN = 6
+"""Further warnings are collapsed, so that those of a sweep do not bury its results."""
+
+
+def count_skipped(job: Mapping[str, Any]) -> int:
+    """Return the number of documents on which a job of a report has failed."""
+    return sum(int(value) for name, value in job["counters"].items() if name.startswith(SKIPPED_COUNTER))
+
+
+def list_warnings(report: Mapping[str, Any]) -> list[str]:
+    """Return each warning once, after the names of its jobs; a job's skipped documents are one warning."""
+    jobs_by_text: dict[str, list[str]] = {}
+    skipped = []
+    for job in report["jobs"]:
+        if count := count_skipped(job):
+            skipped.append(f"{job['name']} skipped {counted(count, 'document')}.")
+        figures = filter(_has_warnings, [*job["figures"], *consent_figures(job, only_notable=True)])
+        for text in dict.fromkeys(str(cell) for figure in figures for row in figure["rows"] for cell in row):
+            jobs_by_text.setdefault(text, []).append(job["name"])
+    others = [f"{', '.join(names)}: {text}" for text, names in jobs_by_text.items()]
+    return [*skipped, *others, *language_warnings(report)]
+
+
+def _has_warnings(figure: Mapping[str, Any]) -> bool:
+    if figure["kind"] != "table" or figure["title"] == SKIPPED_TITLE:
+        return False
+    return bool(figure["columns"] == ["warning"] or figure["title"].startswith(UNCHECKED_TITLE))
+
+
+def warnings_html(report: Mapping[str, Any]) -> str:
+    """Return the notice of a run's warnings; nothing if it has none."""
+    lines = [f"<p>{escape(text)}</p>" for text in list_warnings(report)]
+    if not lines:
+        return ""
+    shown = "".join(lines[:_MAX_SHOWN])
+    more = details(f"{len(lines) - _MAX_SHOWN:,} more", "".join(lines[_MAX_SHOWN:]))
+    return f'<div class="run-warnings"><b>{counted(len(lines), "warning")}</b>{shown}{more}</div>'
