@@ -41,7 +41,9 @@ def write(path, text="mine"):
 
 
 def mill(*words):
-    return CliRunner().invoke(app, [str(word) for word in words])
+    result = CliRunner().invoke(app, [str(word) for word in words])
+    assert "this is unexpected" not in result.stderr  # a command that crashes early proves nothing
+    return result
 
 
 @pytest.fixture
@@ -78,7 +80,7 @@ def read_files(folder):
 def plant(rng, run, outside):
     """Plant a link, or a path in a record, that leads to a new folder outside the run."""
     own = job(run, rng.choice(["mark", "again", "grow"]))
-    kind = rng.choice(["moved", "moved", "link", "link", "file link", "record", "record", "job"])
+    kind = rng.choice(["moved", "moved", "link", "link", "file link", "record", "record"])
     if kind == "moved":
         folders = sorted(Path(above) for above, _, _ in os.walk(run))[1:]
         move_and_link(rng.choice(folders), outside)
@@ -101,10 +103,6 @@ def plant(rng, run, outside):
             value = json.loads(record.read_text())
             value["outputs"][0]["path"] = path
             record.write_text(json.dumps(value))
-    elif kind == "job" and rng.random() < 0.5:  # no command gets far after this
-        other = shutil.copytree(own, outside / "jobs" / own.name, symlinks=True)
-        text = (run / "run.json").read_text()
-        write(run / "run.json", text.replace(f'"jobs/{own.name}"', f'"{os.path.relpath(other, run)}"'))
 
 
 @pytest.mark.slow_except(*map(str, range(8)))
@@ -132,6 +130,34 @@ def test_no_command_touches_what_is_not_the_runs_own(run, tmp_path, seed):
     foreign = {path for path, data in before.items() if data == b"mine" and path.name not in OWN_NAMES}
     assert {path.read_text() for path in foreign} == {"mine"}
     assert list(read_files(run).values()).count(b"mine") >= len(set(inside))  # progress may be withdrawn
+
+
+@pytest.mark.slow_except("notes.txt", "00007.json.bak")
+@pytest.mark.parametrize("name", [*FOREIGN_NAMES, "00007.json.bak", "notes.jsonl"])
+def test_every_command_does_its_work_with_a_foreign_file_in_every_folder(run, name):
+    foreign = [write(Path(above) / name) for above, _, _ in list(os.walk(run))]
+    damaged = write(next(job(run, "again").glob("data/lines/00000.*")), "damaged")
+    dead = write(job(run, "mark") / "data/lines" / OWN_NAMES[0])
+    mill("verify", run, "--repair")
+    assert not damaged.exists()
+    for line in ("resume", "gc --release", "verify", "report"):
+        result = mill(*line.split(), run)
+        assert result.exit_code == 0, (line, result.stderr)
+    assert not dead.exists()
+    assert list(read_files(run).values()).count(b"mine") == len(foreign)
+
+
+def test_a_job_outside_the_run_is_refused(run, tmp_path):
+    own = job(run, "mark")
+    other = shutil.copytree(own, tmp_path / "outside/jobs" / own.name)
+    text = (run / "run.json").read_text()
+    write(run / "run.json", text.replace(f'"jobs/{own.name}"', f'"{os.path.relpath(other, run)}"'))
+    before = read_files(other)
+    for line in ("gc", "gc --release", "verify --repair"):
+        assert "not in the run" in mill(*line.split(), run).stderr
+    for name in ("report", "resume"):
+        mill(name, run)
+    assert read_files(other) == before
 
 
 def test_gc_reports_what_it_leaves_and_its_fix_frees_a_linked_disk(run, tmp_path):

@@ -15,7 +15,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
-from tokenmill.executors.quota.layout import PER_GROUP
+from tokenmill.executors.quota.layout import PER_GROUP, parse_numbers
 from tokenmill.executors.quota.removal import Remover
 from tokenmill.telemetry import Counters, Report
 
@@ -87,7 +87,7 @@ class Commits:
     def _layout(self) -> tuple[set[int], list[int]]:
         """Indices of the folded segments, and of the others."""
         names = storage.list_names(self.url)
-        folded = {int(name.removesuffix(_ENDING)) for name in names if name.endswith(_ENDING)}
+        folded = set(parse_numbers(names, _ENDING))
         return folded, [int(name) for name in names if name.isdigit() and int(name) not in folded]
 
     def read(self, shard: int) -> dict[str, Any]:
@@ -155,7 +155,7 @@ class Commits:
 
     def _loose_shards(self, prefix: int) -> list[int]:
         names = storage.list_names(storage.join(self.url, f"{prefix:05d}"))
-        return [int(name.partition(".")[0]) for name in names]
+        return parse_numbers(names, ".json")
 
     def unfold(self, shard: int, without: Set[int] = frozenset()) -> None:
         """Split a shard's segment into single records again, so that one can be withdrawn."""

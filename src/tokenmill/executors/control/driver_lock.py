@@ -23,6 +23,7 @@ from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import IdentityError, InputError, TokenmillError
 from tokenmill.executors.leases import machine_id, start_time
+from tokenmill.executors.quota.layout import parse_numbers
 from tokenmill.executors.run_state import DRIVER_SILENCE_SECONDS, driver_of
 
 __all__ = ["DriverLock", "TakenOverError", "abandoned_lock", "mark_substitute", "newest_claim"]
@@ -64,7 +65,7 @@ class DriverLock:
 def newest_epoch(run_url: str) -> int:
     """Number of the last claim; 0 if there was none."""
     names = storage.list_names(storage.join(run_url, "drivers"))
-    return max((int(name.removesuffix(".json")) for name in names), default=0)
+    return max(parse_numbers(names, ".json"), default=0)
 
 
 def newest_claim(run_url: str) -> dict[str, Any]:

@@ -40,7 +40,8 @@ class Archives:
     def urls(self, key: str) -> list[str]:
         """Archives of one key, newest first."""
         folder = storage.join(self._url, _FOLDER, key)
-        return [storage.join(folder, name) for name in reversed(storage.list_names(folder))]
+        names = [name for name in storage.list_names(folder) if name.endswith(_ENDING)]
+        return [storage.join(folder, name) for name in reversed(names)]
 
     def groups(self) -> list[str]:
         """Keys of the archives of shards."""

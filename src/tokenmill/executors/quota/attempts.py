@@ -8,7 +8,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import StorageError
 from tokenmill.executors.quota.archives import Archives, kept_members, members, read_present
-from tokenmill.executors.quota.layout import PER_GROUP, FileLayout, group_name, number_of
+from tokenmill.executors.quota.layout import PER_GROUP, FileLayout, group_name, is_numbered, number_of
 
 __all__ = ["AttemptFiles"]
 
@@ -60,10 +60,10 @@ class AttemptFiles:
     def read_ranks(self, attempt: str) -> list[dict[str, Any]]:
         """Records of one attempt of an unfinished gang; the folders of its other attempts are not listed."""
         names = storage.list_names(storage.join(self._url, _RECORDS))
-        paths = [f"{_RECORDS}/{name}" for name in names if f".{attempt}." in name]
+        paths = [f"{_RECORDS}/{name}" for name in names if f".{attempt}." in name and is_numbered(name)]
         if attempt in names:
             inside = storage.list_names(storage.join(self._url, _RECORDS, attempt))
-            paths += [f"{_RECORDS}/{attempt}/{name}" for name in inside]
+            paths += [f"{_RECORDS}/{attempt}/{name}" for name in inside if is_numbered(name)]
         records = (self._parse(path, data) for path, data in read_present(self._url, paths))
         return sorted(records, key=lambda record: record["rank"])
 
@@ -80,7 +80,7 @@ class AttemptFiles:
         """One record of each attempt of an unfinished gang: rank 0's, if that began."""
         firsts: dict[str, str] = {}
         for name in storage.list_names(storage.join(self._url, _RECORDS)):
-            if "." in name:
+            if is_numbered(name):
                 firsts.setdefault(name.split(".")[1], f"{_RECORDS}/{name}")
         return [self._parse(path, data) for path, data in read_present(self._url, firsts.values())]
 

@@ -99,19 +99,25 @@ class FileLayout:
         found = []
         for name in storage.list_names(storage.join(self.url, folder)):
             if "." in name:
-                found += [f"{folder}/{name}"] if _is_numbered(name) else []
+                found += [f"{folder}/{name}"] if is_numbered(name) else []
             elif group is None or not name.isdigit():
                 found += self._inside(f"{folder}/{name}")
         return found if group is None else [path for path in found if number_of(path) // PER_GROUP == group]
 
     def _inside(self, folder: str) -> list[str]:
         names = storage.list_names(storage.join(self.url, folder))
-        return [f"{folder}/{name}" for name in names if _is_numbered(name)]
+        return [f"{folder}/{name}" for name in names if is_numbered(name)]
 
 
-def _is_numbered(name: str) -> bool:
+def parse_numbers(names: list[str], ending: str) -> list[int]:
+    """Return the numbers of the records among some names; a user's file, such as a copy, is no record."""
+    stems = (name.removesuffix(ending) for name in names if name.endswith(ending))
+    return [int(stem) for stem in stems if stem.isdecimal()]
+
+
+def is_numbered(name: str) -> bool:
     """Return whether a file is of a shard or a task; a user may have put others beside those."""
-    return name.partition(".")[0].isdecimal()
+    return name.partition(".")[0].isdecimal() and name.endswith((".json", ".log"))
 
 
 def output_subfolder(shard: int, num_shards: int, number: int) -> str:

@@ -28,7 +28,8 @@ def mark_url(job_url: str, port: str) -> str:
 
 def released_ports(job_url: str) -> set[str]:
     """Ports of a job whose files may be missing because they were released."""
-    return {name.removesuffix(".json") for name in storage.list_names(storage.join(job_url, FOLDER))}
+    names = storage.list_names(storage.join(job_url, FOLDER))
+    return {name.removesuffix(".json") for name in names if name.endswith(".json")}
 
 
 def was_restored(job_url: str) -> bool:
