@@ -241,9 +241,12 @@ def random_ledger(folder: JobFolder, random_: random.Random) -> None:
             number = random_.randint(0, 3)
             places = random_.sample([*PLACES, f"leases/{names[0][:4]}", "elsewhere"], number)
             paths = tuple(write(folder, f"{place}/{shard:05d}.{names[0]}.y") for place in places)
+            # Only their record protects these, since gc removes other files of such names.
+            own = [f"progress/step-000003/shard-{shard:05d}.safetensors", f"exchange/aaaa-0/{shard}.json"]
+            paths += tuple(write(folder, path) for path in own if random_.random() < 0.5)
             commit(folder, shard, names[0], paths)
     write(folder, f"progress/step-{random_.randint(4, 9):06d}/index.json")
-    write(folder, f"done/.{random_.randint(0, 9)}.partial")
+    write(folder, f"done/.00000.jsonl.{random_.randint(0, 9)}.partial")
     if random_.random() < 0.8:
         folder.publish_manifest()
 
