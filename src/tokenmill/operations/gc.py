@@ -101,6 +101,8 @@ def gc(run_url: str, executor: Executor, *, dry_run: bool = False) -> list[Orpha
     folders = folders_of(run_url)
     # files first, launches second: a launch that is recorded in between has no file in the list
     large = {name for name, folder in folders.items() if _is_large(folder)}
+    if not dry_run and any(folders[name].record["format"] != FORMAT for name in large):
+        confirm_run(run_url)  # folding rewrites such a job's record, which would then pass as this user's
     listed = {name: _files(folder, is_folded=name in large) for name, folder in folders.items()}
     partials = {name: storage.list_partials(folder.url) for name, folder in folders.items()}
     uploads = {name: storage.list_uploads(folder.url) for name, folder in folders.items()}
@@ -131,8 +133,6 @@ def _is_large(folder: JobFolder) -> bool:
 
 def _fold(folder: JobFolder, live: set[str]) -> None:
     if not set(folder.launch_order()) & live and Remover(folder.url).is_inside():
-        if folder.record["format"] != FORMAT:  # the job's record becomes this user's, and would pass as such
-            confirm_run(folder.run_url)
         folder.upgrade()
         is_complete = storage.exists(folder.at("manifest.json"))
         folder.folding.fold(folder.num_shards() or 0, is_complete=is_complete, has_ended=True)

@@ -14,6 +14,7 @@ from tokenmill.errors import IdentityError
 from tokenmill.executors.control import trust
 from tokenmill.executors.frozen.updates import restart_frozen
 from tokenmill.object_store.sharing import user_name
+from tokenmill.operations import gc
 
 RECIPE = "name: r\ninputs: {text: a.jsonl}\njobs: {count: {entry: entries.count, inputs: {lines: text}}}"
 NOTICE = "has records of another account"
@@ -128,6 +129,32 @@ def test_a_record_cannot_rewrite_the_notice(theirs, capsys):
     (theirs / "telling.json").write_text(json.dumps({"prometheus": "/a\x1b[2J\nb"}))
     trust.confirm_run(str(theirs))
     assert r"metrics file: /a\x1b[2J\nb" in capsys.readouterr().err
+
+
+def test_declared_secrets_neither_blank_the_notice_nor_appear_in_it(theirs, capsys):
+    record = json.loads((theirs / "run.json").read_text())
+    record["recipe"]["jobs"][0]["config"] = {
+        "source": "https://a.invalid/?key=entries.count",
+        "command": "serve ftp://me:sesame@a.invalid/ https://a.invalid/?key=sesame --last",
+    }
+    (theirs / "run.json").write_text(json.dumps(record))
+    assert mill("alerts run --send") == 0
+    text = capsys.readouterr().err
+    assert "custom code: entries.count" in text
+    assert "commands: serve ftp://a.invalid/ https://a.invalid --last" in text
+    assert "sesame" not in text
+
+
+def test_gc_asks_before_it_removes_anything_of_a_job_that_it_upgrades(theirs, monkeypatch):
+    monkeypatch.setattr(gc, "_MIN_FOLDED", 1)
+    monkeypatch.setattr(gc, "FORMAT", gc.FORMAT + 1)
+    dead = theirs / ".run.json.0a.partial"
+    dead.touch()
+    with terminal("n"):
+        assert mill("gc run") == 1
+    assert dead.exists()
+    assert mill("gc run --trust-run") == 0
+    assert not dead.exists()
 
 
 def test_frozen_code_gets_the_answer_and_not_the_option(theirs, monkeypatch, capsys):

@@ -21,6 +21,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import IdentityError, TokenmillError
+from tokenmill.executors.secrets.streams import unfiltered
 from tokenmill.object_store.sharing import user_name
 
 __all__: list[str] = []
@@ -73,7 +74,8 @@ def confirm_run(run_url: str) -> None:
             authors.setdefault(status.st_uid, []).append(name)
     if authors:
         notice = _build_notice(run, authors)
-        print(notice, file=sys.stderr, flush=True)
+        # The records also declare the secrets that the stream hides, which could be any words of the notice.
+        print(notice, file=unfiltered(sys.stderr), flush=True)
         if not scope.is_trusted and _is_at_terminal() and not _ask(notice):
             raise IdentityError(
                 "the run is not trusted, and nothing was done",
@@ -145,7 +147,7 @@ def _list_uses(run: Path) -> dict[str, list[str]]:
     return {
         "jobs": [text for keys, text in record if keys == ("jobs", "name")],
         "custom code": [name for name in names if _DOTTED_NAME.fullmatch(name)],
-        "commands": [" ".join(dict.fromkeys(_select(jobs, "command")))],
+        "commands": [" ".join(dict.fromkeys(map(_without_secrets, _select(jobs, "command"))))],
         "frozen code": [str(run / "code" / name) for name in snapshots],
         "executor": _select(placement, "executor"),
         "site, with its setup, programs, secrets and notifications": _select(placement, "site"),
@@ -181,12 +183,12 @@ def _select(texts: _Texts, key: str) -> list[str]:
 
 
 def _without_secrets(place: str) -> str:
-    """Return a place, but of a web address only the host, since the notice may go into a log.
+    """Return a text with no password, and of a web address only the host; the notice may go into a log.
 
     >>> _without_secrets("https://me:word@example.org/hook?key=1"), _without_secrets("s3://bucket/a")
     ('https://example.org', 's3://bucket/a')
     """
-    return re.sub(r"(https?://)(?:[^/?#]*@)?([^/?#]*).*", r"\1\2", place)
+    return re.sub(r"(https?://[^/?#\s]*)\S*", r"\1", re.sub(r"://[^/?#\s]*@", "://", place))
 
 
 def _is_at_terminal() -> bool:
@@ -201,7 +203,7 @@ def _is_at_terminal() -> bool:
 
 def _ask(notice: str) -> bool:
     question = f"Continue? ({TRUST_OPTION} skips this question) [y/N] "
-    print(question, end="", file=sys.stderr, flush=True)
+    print(question, end="", file=unfiltered(sys.stderr), flush=True)
     if not sys.stderr.isatty():  # or the command would seem to hang
         with contextlib.suppress(OSError):
             os.write(sys.stdin.fileno(), f"{notice}\n{question}".encode(errors="replace"))
