@@ -111,6 +111,17 @@ def test_plan_run_and_report_warn(weak_node, tmp_path, capsys):
     assert "programs are not confined" in (tmp_path / "run/report.html").read_text()
 
 
+def test_a_refusal_that_a_tool_ignores_is_in_the_log_and_the_report(weak_node, tmp_path):
+    job = f"entry: {__name__}.run_program, sharding: {{mode: whole}}"
+    recipe = tmp_path / "recipe.yaml"
+    recipe.write_text(f"name: a\njobs: {{tools: {{{job}}}}}")
+    config = {"sandbox": {"allow": True, "isolation": "confined"}}
+    tokenmill.run(recipe, tmp_path / "run", {"jobs.tools.config": config}, executor="local")
+    [log] = tmp_path.glob("run/jobs/*/logs/*.log")
+    assert "refused to run a program: namespaces" in log.read_text()
+    assert "refused 1 of 1 programs" in (tmp_path / "run/report.html").read_text()
+
+
 def test_the_doctor_names_the_node(weak_node):
     records = [
         RankRecord(rank=rank, node=f"node{rank}", checks={"node/sandbox": result})

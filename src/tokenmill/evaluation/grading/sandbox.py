@@ -56,6 +56,8 @@ GAPS = {
     "limits": "read, change and delete the files of your account, use the network and kill your processes",
 }
 """The actions that each of the weaker isolations does not stop."""
+REFUSED = "refused"
+"""The key under which ``record_isolations`` counts the programs that did not run."""
 _CANDIDATES = {"best": get_args(Isolation), "confined": ("namespaces", "landlock")}
 _UNAVAILABLE = (
     *(errno.EPERM, errno.EACCES, errno.EROFS),  # forbidden by the site or the container
@@ -180,6 +182,18 @@ class Sandbox:
             ConfigError: programs may not run.
         """
         self.check_allowed()
+        results = self._run_all(programs)
+        with _lock:
+            for used in _recordings.values():
+                used.update(
+                    REFUSED if result.outcome == "refused" else result.isolation for result in results
+                )
+        for result in results:
+            if result.outcome == "refused":  # a user's tool may pass it on like the output of a program
+                _warn_once(f"the sandbox has refused to run a program: {result.error}")
+        return results
+
+    def _run_all(self, programs: Sequence[str]) -> list[ProgramResult]:
         wanted = self._config.isolation
         if wanted == "best" or wanted == "confined":  # noqa: PLR1714 - narrows the type
             trial = self._choose()
@@ -188,13 +202,10 @@ class Sandbox:
             isolation = trial.isolation
         else:
             isolation = wanted
-        _warn_once(isolation)
+        for text in describe_gaps([isolation]):
+            _warn_once(text)
         with ThreadPoolExecutor(self._config.num_workers) as pool:
-            results = list(pool.map(functools.partial(self._run, isolation), programs))
-        with _lock:
-            for used in _recordings.values():
-                used.update(result.isolation for result in results if result.outcome != "refused")
-        return results
+            return list(pool.map(functools.partial(self._run, isolation), programs))
 
     def _choose(self) -> ProgramResult:
         """Return the result of an empty program in the strongest accepted isolation, or a refusal."""
@@ -285,8 +296,9 @@ def refusal_error(result: ProgramResult) -> ConfigError:
         "a program cannot be run in the sandbox",
         where="sandbox",
         got=result.error,
-        fix="use nodes with user namespaces or Landlock, which tokenmill doctor shows, or accept less with "
-        "isolation: best; if root runs this, install Python where every user can start it",
+        fix="use nodes with user namespaces or Landlock, which tokenmill doctor shows, or set isolation to "
+        "best or to a later row of docs/sandbox.md; if root runs this, install Python where every user "
+        "can start it",
     )
 
 
@@ -300,9 +312,8 @@ def describe_gaps(isolations: Iterable[str], option: str = "sandbox.isolation=co
 
 
 @functools.cache
-def _warn_once(isolation: Isolation) -> None:
-    for text in describe_gaps([isolation]):
-        _log.warning("%s", text)
+def _warn_once(text: str) -> None:
+    _log.warning("%s", text)
 
 
 @contextlib.contextmanager

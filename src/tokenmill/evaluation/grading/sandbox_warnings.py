@@ -5,7 +5,13 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 
 from tokenmill.errors import ConfigError
-from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig, describe_gaps, record_isolations
+from tokenmill.evaluation.grading.sandbox import (
+    REFUSED,
+    Sandbox,
+    SandboxConfig,
+    describe_gaps,
+    record_isolations,
+)
 from tokenmill.executors.job import Task
 
 __all__: list[str] = []
@@ -44,5 +50,11 @@ def report_isolations(task: Task) -> Iterator[None]:
         yield
     for isolation, count in sorted(used.items()):
         task.counters.add(f"sandbox/{isolation}", count)
-    if warnings := describe_gaps(used):
+    warnings = describe_gaps(used)
+    if used[REFUSED]:
+        warnings.append(
+            f"the sandbox refused {used[REFUSED]:,} of {used.total():,} programs, so these did not run. "
+            "The job's log has the reason"
+        )
+    if warnings:
         task.report.note(f"Warnings of the sandbox of {task.job.name}", *warnings, kind="warning")
