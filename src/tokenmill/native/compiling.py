@@ -24,6 +24,7 @@ _LOCK = "compiling.lock"
 _is_child = threading.Event()
 """Set in a process that was started to compile."""
 _listeners: list[Callable[[], None]] = []
+_contexts: list[Callable[[], contextlib.AbstractContextManager[None]]] = []
 
 
 @contextlib.contextmanager
@@ -35,6 +36,16 @@ def on_first_compile(listener: Callable[[], None]) -> Iterator[None]:
         yield
     finally:
         _listeners.remove(once)
+
+
+@contextlib.contextmanager
+def around_compiling(context: Callable[[], contextlib.AbstractContextManager[None]]) -> Iterator[None]:
+    """Enter a context whenever the block waits for a kernel to be compiled."""
+    _contexts.append(context)
+    try:
+        yield
+    finally:
+        _contexts.remove(context)
 
 
 class ForkingCache:
@@ -50,9 +61,15 @@ class ForkingCache:
             return overload
         if _is_child.is_set():  # compile here, unless another child is already doing so
             self._lock(fcntl.LOCK_EX, sig)
-        elif not wait_for_child(start_child(functools.partial(self.kernel.compile, sig))):
+        elif not self._compile_in_child(sig):
             return None
         return self._cache.load_overload(sig, target_context)
+
+    def _compile_in_child(self, sig: Any) -> bool:
+        with contextlib.ExitStack() as stack:
+            for context in _contexts:
+                stack.enter_context(context())
+            return wait_for_child(start_child(functools.partial(self.kernel.compile, sig)))
 
     def find(self, sig: Any) -> Any:
         """The kernel compiled for a signature; None if it is not on disk."""

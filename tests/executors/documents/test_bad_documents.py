@@ -3,7 +3,9 @@
 import errno
 import json
 import os
+import time
 from dataclasses import replace
+from unittest.mock import Mock
 from urllib.error import HTTPError
 
 import pytest
@@ -23,6 +25,7 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.events import read_events
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding, Tolerance
 from tokenmill.executors.run_state import folders_of
+from tokenmill.native import compiling
 from tokenmill.operations.explain import explain
 from tokenmill.operations.report import collect
 from tokenmill.operations.results import print_results
@@ -147,6 +150,16 @@ def test_kills_from_outside_skip_nothing(tmp_path):
     corpus.run(block, executor=ProcessesExecutor(1))
     assert corpus.kept_ids() == corpus.others
     assert [record["class"] for record in corpus.folder.attempts()] == ["killed", "document", ""]
+
+
+def test_compiling_a_kernel_is_no_stall(tmp_path, monkeypatch):
+    monkeypatch.setattr(compiling, "start_child", lambda work: 0)
+    monkeypatch.setattr(compiling, "wait_for_child", lambda child: time.sleep(1.5))
+    cache = compiling.ForkingCache(Mock(**{"_cache.load_overload.return_value": None}))
+    monkeypatch.setitem(documents_blocks.FAULTS, "compile", lambda: cache.load_overload((), None))
+    corpus = Corpus(tmp_path, {137: "compile"})
+    corpus.run(FILTER, hang_seconds=0.5)
+    assert len(corpus.kept()) == 400
 
 
 def test_a_block_that_is_slow_to_start_skips_nothing(tmp_path):

@@ -13,6 +13,7 @@ from tokenmill.executors.documents.watch import SearchStep
 from tokenmill.executors.job import Task
 from tokenmill.executors.leases import Heartbeat
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.native.compiling import around_compiling
 
 __all__: list[str] = []
 
@@ -44,7 +45,7 @@ def watch_documents(
             stack.callback(thread.stop)
             thread.start()
 
-    with contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as stack, around_compiling(watch.paused):
         watch.on_start = start
         yield
 

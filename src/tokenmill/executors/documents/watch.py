@@ -1,8 +1,9 @@
 """The document that an attempt is working on, and the documents that it has skipped."""
 
+import contextlib
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -100,3 +101,13 @@ class DocumentWatch:
         self.work = work
         if self.on_work is not None:
             self.on_work(work)
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Hold a wait that no document has caused, such as that for a compiler, against none."""
+        work = self.work
+        self.set_work(None)
+        try:
+            yield
+        finally:
+            self.set_work(work)
