@@ -139,12 +139,27 @@ def test_every_command_does_its_work_with_a_foreign_file_in_every_folder(run, na
     damaged = write(next(job(run, "again").glob("data/lines/00000.*")), "damaged")
     dead = write(job(run, "mark") / "data/lines" / OWN_NAMES[0])
     mill("verify", run, "--repair")
-    assert not damaged.exists()
     for line in ("resume", "gc --release", "verify", "report"):
         result = mill(*line.split(), run)
         assert result.exit_code == 0, (line, result.stderr)
     assert not dead.exists()
+    assert not damaged.exists()
     assert list(read_files(run).values()).count(b"mine") == len(foreign)
+
+
+def test_files_named_after_an_output_outlast_it_and_a_damaged_one_waits_for_its_successor(run):
+    output = next(job(run, "again").glob("data/lines/00000.*"))
+    copies = [write(Path(f"{output}{ending}")) for ending in (".bak", ".notes.txt", ".sha256")]
+    copies.append(write(output.with_suffix("")))
+    mill("gc", run)
+    write(output, "damaged")
+    mill("verify", run, "--repair")
+    mill("gc", run)
+    assert output.exists()
+    mill("resume", run)
+    mill("gc", run)
+    assert not output.exists()
+    assert all(path.exists() for path in copies)
 
 
 def test_a_job_outside_the_run_is_refused(run, tmp_path):

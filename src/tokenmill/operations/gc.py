@@ -79,8 +79,8 @@ class _Ledger:
 
     named: set[str] = field(default_factory=set)
     """Paths below the folder that a commit record or the manifest refers to."""
-    named_stems: set[str] = field(default_factory=set)
-    """The same paths without their last extension."""
+    extensions: dict[str, set[str]] = field(default_factory=dict)
+    """Port -> the extensions of its committed files."""
     launches: set[str] = field(default_factory=set)
     done: set[int] = field(default_factory=set)
     attempts: dict[str, list[dict[str, Any]]] = field(default_factory=dict)
@@ -221,16 +221,23 @@ def find_orphans(
 
 def _is_of_an_attempt(path: str, ledger: _Ledger) -> bool:
     """Return whether an attempt of this job can have left a file that no record names."""
-    if path in ledger.named_stems or _without_extension(path) in ledger.named:
-        return False  # a user's copy of an output, as from zstd -d or with .bak
+    port, extension = _port_and_extension(path)
+    if port in ledger.extensions and extension not in ledger.extensions[port]:
+        return False  # a user's file that is named after an output, as from zstd -d or with .bak
     name = path.rpartition("/")[2]
     attempt = _attempt_of(name)
     is_recorded = attempt in ledger.attempts or _launch_of(attempt) in ledger.launches
     return is_recorded or bool(_OF_SHARD.match(name))  # a crash may have lost the records
 
 
-def _without_extension(path: str) -> str:
-    return os.path.splitext(path)[0]
+def _port_and_extension(path: str) -> tuple[str, str]:
+    """Return the port of a file below ``data/``, and all that follows the attempt in its name.
+
+    >>> _port_and_extension("data/documents/00003.ba658b99-33a216.jsonl.zst")
+    ('documents', 'jsonl.zst')
+    """
+    parts = path.split("/")
+    return parts[1], "".join(parts[-1].split(".", 2)[2:])
 
 
 def _are_checkpoints_readable(job: str, folder: JobFolder, infos: Iterable[storage.FileInfo]) -> bool:
@@ -283,7 +290,8 @@ def _read(folder: JobFolder) -> _Ledger:
             ledger.named |= {output["path"].removeprefix(f"../{own}/") for output in references}
     for record in folder.attempts():
         ledger.attempts.setdefault(record["attempt"], []).append(record)
-    ledger.named_stems = set(map(_without_extension, ledger.named))
+    for port, extension in (_port_and_extension(path) for path in ledger.named if path.startswith("data/")):
+        ledger.extensions.setdefault(port, set()).add(extension)
     ledger.launches = set(folder.launch_order())
     return ledger
 

@@ -273,9 +273,9 @@ def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[
     """Withdraw the records of damaged files; returns a message for each affected job.
 
     Jobs downstream come first and commits last: after death at any line ``verify`` still finds the damage.
-    Corrupt files are removed, so that no entry resumes from them; a training may pass over its damaged
-    checkpoint instead. Nothing is withdrawn for
-    a file that is only unreadable.
+    Corrupt files of ``progress`` are removed, so that no entry resumes from them; a training may pass over
+    its damaged checkpoint instead. Other outputs are left to ``gc``, which waits until they are made again:
+    the input may be gone. Nothing is withdrawn for a file that is only unreadable.
 
     Raises:
         IdentityError: something may still work on the run.
@@ -355,5 +355,5 @@ def _discard(folder: JobFolder, damage: Damage) -> None:
     if checkpoint and storage.exists(folder.at(checkpoint[0] + "index.json")):
         # A training takes a missing file for one that is away, and waits for the user's word. This is it.
         allow_skips(folder.url, [int(checkpoint[1])])
-    elif damage.is_changed and not is_reference(damage.file):
+    elif damage.is_changed and damage.file.startswith("progress/"):
         Remover(folder.url, RECORDED_OUTPUT).remove(damage.file)
