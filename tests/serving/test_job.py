@@ -2,7 +2,6 @@
 
 import threading
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -34,7 +33,7 @@ def start(folder: Path, program: str, monkeypatch: pytest.MonkeyPatch, **options
     (folder / "program.py").write_text(program)
     (folder / "python").write_text(f"#!/bin/sh\nexec python3 {folder}/program.py\n")
     (folder / "python").chmod(0o755)
-    monkeypatch.setattr(job, "sys", SimpleNamespace(executable=str(folder / "python")))
+    monkeypatch.setattr("sys.executable", str(folder / "python"))
     return Task(
         job=Job(name="serve", entry="x.y"),
         shard=Shard(index=0, inputs={}),

@@ -107,5 +107,6 @@ def missing_permission(path: str) -> str:
     return (
         f"{folder} is {stat.filemode(found.st_mode)} with group {group}; {user_name(found.st_uid)} can open "
         f"it to that group with chmod -R g+rX {quoted} && find {quoted} -type d -exec chmod g+w {{}} +, "
-        "or the same for the whole run folder. The group can then change the code that the run executes"
+        "or the same for the whole run folder. The group can then change the code that the run executes, "
+        "and read its api_key and private modules"
     )

@@ -96,9 +96,9 @@ def every_second(document: Document) -> bool:
     return document.position % 2 == 0
 
 
-def _word_list(folder: Path) -> str:
+def _word_list(folder: Path, weight: str = "\t2.5") -> str:
     path = folder / "words.txt"
-    path.write_text("# a list\nriver\t2.5\nold town\n")
+    path.write_text(f"# a list\nriver{weight}\nold town\n")
     return str(path)
 
 
@@ -150,7 +150,7 @@ def _robots_index(folder: Path) -> str:
 
 
 SETTINGS: Mapping[str, Callable[[Path, Path], dict[str, Any]]] = {
-    "c4_bad_words": lambda folder, _: {"lists": {"en": _word_list(folder)}},
+    "c4_bad_words": lambda folder, _: {"lists": {"en": _word_list(folder, weight="")}},
     "classifier": lambda folder, _: {"model_path": _classifier(folder), "unit": "sentence"},
     "consent": lambda *_: {"unrecorded": "keep"},
     "decontaminate": lambda folder, _: {"index_path": _index(folder)},

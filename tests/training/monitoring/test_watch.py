@@ -80,8 +80,10 @@ def test_the_command(tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyP
     def call(*words: str) -> Any:
         return CliRunner().invoke(app, ["checkpoint", str(tmp_path), *words])
 
-    job = tmp_path / "jobs/train-0"
-    (tmp_path / "run.json").write_text(json.dumps({"jobs": [{"name": "train", "folder": "jobs/train-0"}]}))
+    job = tmp_path / "jobs/train-0123456789"
+    (tmp_path / "run.json").write_text(
+        json.dumps({"jobs": [{"name": "train", "folder": "jobs/train-0123456789"}]})
+    )
     assert "no training is under way" in call().output
     one(job, inputs, stop_after=2)
     late = call("--wait", "--timeout", "0")

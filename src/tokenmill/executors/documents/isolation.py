@@ -218,7 +218,8 @@ def _end_with_parent(parent: int) -> None:
 def _log_fatal_stacks(log_url: str) -> None:
     """Let a crash write its stack to the attempt's log, or to the task's output if that is no local file."""
     descriptor = 2
+    flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW
     if storage.is_local(log_url):
         with contextlib.suppress(OSError):
-            descriptor = os.open(storage.local_path(log_url), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
+            descriptor = os.open(storage.local_path(log_url), flags, 0o666)
     faulthandler.enable(descriptor)
