@@ -4,15 +4,16 @@ import importlib
 import json
 import math
 import re
-import shutil
 import tempfile
 import textwrap
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from tokenmill import storage
+from tokenmill.executors.quota.removal import Remover
 from tokenmill.telemetry import Number
 from tokenmill.training.tracking.target import TrackerTarget
 
@@ -114,6 +115,17 @@ def _with_table(module: Any, step: TrackedStep) -> dict[str, Any]:
     return {**step.metrics, "samples": table}
 
 
+def _list_offline_runs(folder: Path, run_id: str) -> list[str]:
+    """Return the names of W&B's folders for a run, without a user's copies of them."""
+    own = re.compile(rf"offline-run-[\d_]+-{re.escape(run_id)}(-\d+)?")
+    return [path.name for path in folder.glob("wandb/offline-run-*") if own.fullmatch(path.name)]
+
+
+def _remove_offline_run(folder: Path, name: str) -> None:
+    """Remove such a folder, unless it is behind a link; W&B chooses the names in it."""
+    Remover(str(folder), ".+").remove_tree(f"wandb/{name}", with_links=True)
+
+
 class _Wandb:
     """A run of W&B. In its offline mode no run can be continued, so a whole new one replaces the last."""
 
@@ -127,7 +139,8 @@ class _Wandb:
         if "finish_timeout" in getattr(self._module.Settings, "model_fields", ()):
             settings |= {"finish_timeout": _WANDB_FINISH_SECONDS, "finish_timeout_raises": True}
         self._kept_step = kept_step
-        self._replaced = list(folder.glob(f"wandb/offline-run-*-{target.id}*"))
+        self._folder = folder
+        self._replaced = _list_offline_runs(folder, target.id)
         if self._replaced:
             time.sleep(1)  # such a folder is named by its second
         self._run = self._module.init(
@@ -151,7 +164,7 @@ class _Wandb:
         for each in steps:
             self._run.log(_with_table(self._module, each), step=each.step, commit=True)
         while self._replaced and self.can_rewind and steps[-1].step >= self._kept_step:
-            shutil.rmtree(self._replaced.pop())
+            _remove_offline_run(self._folder, self._replaced.pop())
 
     def finish(self, ending: Ending) -> None:
         if ending == "stopped":
