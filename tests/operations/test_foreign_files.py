@@ -147,7 +147,7 @@ def test_every_command_does_its_work_with_a_foreign_file_in_every_folder(run, na
     assert list(read_files(run).values()).count(b"mine") == len(foreign)
 
 
-def test_files_named_after_an_output_outlast_it_and_a_damaged_one_waits_for_its_successor(run):
+def test_files_named_after_an_output_outlast_it_and_a_damaged_one_is_set_aside(run):
     output = next(job(run, "again").glob("data/lines/00000.*"))
     copies = [write(Path(f"{output}{ending}")) for ending in (".bak", ".notes.txt", ".sha256")]
     copies.append(write(output.with_suffix("")))
@@ -155,7 +155,7 @@ def test_files_named_after_an_output_outlast_it_and_a_damaged_one_waits_for_its_
     write(output, "damaged")
     mill("verify", run, "--repair")
     mill("gc", run)
-    assert output.exists()
+    assert (job(run, "again") / "withdrawn/data/lines" / output.name).read_text() == "damaged"
     mill("resume", run)
     mill("gc", run)
     assert not output.exists()

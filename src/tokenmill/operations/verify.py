@@ -274,8 +274,8 @@ def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[
 
     Jobs downstream come first and commits last: after death at any line ``verify`` still finds the damage.
     Corrupt files of ``progress`` are removed, so that no entry resumes from them; a training may pass over
-    its damaged checkpoint instead. Other outputs are left to ``gc``, which waits until they are made again:
-    the input may be gone. Nothing is withdrawn for a file that is only unreadable.
+    its damaged checkpoint instead. Other outputs move to ``withdrawn/``, since their input may be gone; an
+    object store cannot rename, and removes them. Nothing is withdrawn for a file that is only unreadable.
 
     Raises:
         IdentityError: something may still work on the run.
@@ -355,5 +355,9 @@ def _discard(folder: JobFolder, damage: Damage) -> None:
     if checkpoint and storage.exists(folder.at(checkpoint[0] + "index.json")):
         # A training takes a missing file for one that is away, and waits for the user's word. This is it.
         allow_skips(folder.url, [int(checkpoint[1])])
-    elif damage.is_changed and damage.file.startswith("progress/"):
-        Remover(folder.url, RECORDED_OUTPUT).remove(damage.file)
+    elif damage.is_changed and not is_reference(damage.file):
+        remover = Remover(folder.url, RECORDED_OUTPUT)
+        if damage.file.startswith("data/") and storage.is_local(folder.url):
+            remover.move(damage.file, f"withdrawn/{damage.file}")
+        else:
+            remover.remove(damage.file)

@@ -15,6 +15,7 @@ import contextlib
 import logging
 import os
 import re
+import shutil
 import stat
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
@@ -119,6 +120,17 @@ class Remover:
             return True
         except LinkError as error:
             return self._leave_behind_link(path, error)
+
+    def move(self, path: str, target: str) -> None:
+        """Move a local file that may be removed to another path below the folder; nothing is replaced."""
+        folder = storage.local_path(self.url)
+        if not self.remove(path, dry_run=True) or not self.is_inside(os.path.dirname(target)):
+            return
+        if os.path.lexists(folder / target):
+            self.leave(path, f"its new place, {target}, is taken")
+        elif os.path.lexists(folder / path):
+            storage.make_folders(str((folder / target).parent))
+            shutil.move(folder / path, folder / target)
 
     def remove_all(self, paths: Iterable[str]) -> None:
         """Remove those of some files that may be removed."""
