@@ -1,6 +1,7 @@
 """Every rule of setup.cfg, violated once, and satisfied by a similar snippet."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -15,7 +16,9 @@ ROOT = Path(__file__).parents[2]
 
 def check(root: Path, files: dict[str, str]) -> tuple[int, list[str], dict[str, dict[str, Any]]]:
     """Exit status, breaches as ``path:line: rule`` and the rows by name."""
-    shutil.copy(ROOT / "setup.cfg", root)
+    exemption = "storage:fsspec" if "fsspec" in files.get("storage.py", "") else ""
+    rules = (ROOT / "setup.cfg").read_text()
+    (root / "setup.cfg").write_text(re.sub(r"(?<=deferred_for_start =)(\n .*)+", f" {exemption}", rules))
     for name, text in files.items():
         path = root / "src/tokenmill" / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -56,7 +59,7 @@ BREACHES = {
         {"errors.py": "from tokenmill import storage\n", "storage.py": ""},
         "errors.py:1: up",
     ),
-    "up, within layer 0": (
+    "up, between modules": (
         {"storage.py": "from tokenmill.config import x\n", "config.py": ""},
         "storage.py:1: up",
     ),
@@ -84,7 +87,7 @@ BREACHES = {
         "cli.py:2: deferred",
     ),
     "deferred for the start, by another module": (
-        {"errors.py": "def f() -> None:\n    import fsspec\n"},
+        dict.fromkeys(["errors.py", "storage.py"], "def f() -> None:\n    import fsspec\n"),
         "errors.py:2: deferred",
     ),
     "deferred, in a method": (
@@ -167,6 +170,12 @@ def test_valid_code_passes(tmp_path: Path, name: str) -> None:
     assert found == []
     assert code == 0
     assert all(row["ok"] for row in rows.values())
+
+
+def test_an_exemption_that_nothing_uses_is_found(tmp_path: Path) -> None:
+    code, found, _ = check(tmp_path, {"storage.py": "import fsspec\n"})
+    line = (tmp_path / "setup.cfg").read_text().splitlines().index("deferred_for_start = storage:fsspec") + 1
+    assert (code, found) == (1, [f"setup.cfg:{line}: exemption"])
 
 
 def test_one_long_function_in_ten_is_too_many(tmp_path: Path) -> None:
