@@ -11,6 +11,7 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.graph import Node, lay_out
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.planning.estimate import continuation_of
+from tokenmill.executors.record.files import is_job, is_run
 from tokenmill.executors.run_state import read_run
 
 __all__: list[str] = []
@@ -22,7 +23,7 @@ _NUM_STEPS = "num_steps"
 
 def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
     """A message for each job whose config differs from the recorded one; ``run_dir`` need not exist."""
-    if not storage.exists(storage.join(run_dir, "run.json")):
+    if not is_run(run_dir):
         return []
     before = {job["name"]: job for job in read_run(run_dir)["recipe"]["jobs"]}
     sentences = []
@@ -47,7 +48,7 @@ def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
 
 def refuse_other_inputs(recipe: Recipe, folder: str) -> None:
     """Keep a second experiment from becoming the result of the first, in a folder that nobody has named."""
-    if not storage.exists(storage.join(folder, "run.json")):
+    if not is_run(folder):
         return
     for name, before in read_run(folder)["recipe"]["inputs"].items():
         now = list(recipe.inputs.get(name, ()))
@@ -73,7 +74,7 @@ def _sentence(node: Node, changes: Mapping[str, tuple[Any, Any]]) -> str:
     step = _continued_step(node)
     if step:
         then = f"it continues from the checkpoint of step {step}, if its input files are as they were"
-    elif storage.exists(node.folder.at("job.yaml")):
+    elif is_job(node.folder.url):
         then = "it had these values earlier, and continues from there"
     elif _has_only_more_steps(changes) and not node.job.entry.startswith(
         "tokenmill."

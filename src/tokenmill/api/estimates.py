@@ -30,6 +30,7 @@ from tokenmill.executors.planning.estimate import (
     problem_text,
 )
 from tokenmill.executors.planning.hardware import Hardware, read_run_hardware
+from tokenmill.executors.record.files import has_manifest
 from tokenmill.executors.sources import Source
 from tokenmill.operations.tables import print_table
 from tokenmill.recipes.custom_layers import check_stored_layers
@@ -166,7 +167,7 @@ def fit_recipe(
 
 
 def _complete(nodes: Mapping[str, Node]) -> set[str]:
-    return {key for key, node in nodes.items() if storage.exists(node.folder.at("manifest.json"))}
+    return {key for key, node in nodes.items() if has_manifest(node.folder.url)}
 
 
 def _written(nodes: Mapping[str, Node], complete: Collection[str]) -> dict[str, Node]:

@@ -20,6 +20,7 @@ from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details
 from tokenmill.executors.job import Piece
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.record.files import is_job, is_run
 from tokenmill.executors.run_state import folders_of
 from tokenmill.recipes.benchmarks_config import RANKING_JOB
 from tokenmill.values import unknown
@@ -61,7 +62,7 @@ def results_of(paths: Iterable[str], *, may_lack: bool = False) -> Iterator[Name
 
 def ranked_models(run: str) -> dict[str, Mapping[str, Any]]:
     """Name -> results of the models that the section ``benchmarks`` of a run has ranked; none elsewhere."""
-    folders = folders_of(storage.absolute(run)) if storage.exists(storage.join(run, "run.json")) else {}
+    folders = folders_of(storage.absolute(run)) if is_run(run) else {}
     ranking = folders.get(RANKING_JOB)
     if ranking is None or ranking.manifest() is None:
         return {}
@@ -159,8 +160,8 @@ def _files(path: str, port: str) -> tuple[Sequence[tuple[str, str]], str]:
         InputError: nothing is there.
     """
     top, rest = path.rstrip("/"), ""
-    while not storage.exists(storage.join(top, "run.json")):
-        if storage.exists(storage.join(top, "job.yaml")):
+    while not is_run(top):
+        if is_job(top):
             return [("", url) for url in port_files(JobFolder(storage.absolute(top)), port).values()], rest
         if storage.list_files(top) or "/" not in top:
             files = [("", file.url) for file in storage.list_files(path)]

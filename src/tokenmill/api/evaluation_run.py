@@ -23,6 +23,7 @@ from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.inputs.model_names import hub_name, path_or_hub
 from tokenmill.executors.inputs.other_runs import results_of
 from tokenmill.executors.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import folders_of, refuse_swept
 from tokenmill.models.by_name import fetch_model
 from tokenmill.operations.tables import print_table, print_wrapped
@@ -245,7 +246,7 @@ def _find_origin(place: str, weights: str) -> WeightsOrigin:
 
 
 def _is_run(path: str) -> bool:
-    return storage.exists(storage.join(storage.absolute(path), "run.json"))
+    return is_run(storage.absolute(path))
 
 
 def _last(run: str, port: str, fix: str) -> str:

@@ -19,6 +19,7 @@ from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.control.driver_lock import TakenOverError
 from tokenmill.executors.events import Event
 from tokenmill.executors.launch import Executor
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import BEING_CANCELLED, JobStatus, read_run
 from tokenmill.executors.secrets import Redactor, exposure_warning
 from tokenmill.operations.alerts.log import event_line
@@ -145,7 +146,7 @@ def _open_run_channels(
         kind, _, path = _absolute(target).partition(":")
         if kind == "file" and (line := exposure_warning(path, "webhook")):
             warn(line)
-    is_new = not storage.exists(storage.join(run_dir, "run.json"))
+    is_new = not is_run(run_dir)
     return _open_channels(telling.notify or (), site_of(executor), None if is_new else warn)
 
 

@@ -4,11 +4,11 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 
-from tokenmill import storage
 from tokenmill.api.options import print_warning
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.planning.tracking import TrackingConfig
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import read_run
 from tokenmill.training.tracking.target import check_destination, check_package, own_trackers
 from tokenmill.values import build
@@ -28,7 +28,7 @@ def with_tracking(
         ConfigError: a tracker has no place for the run.
     """
     given = recipe.tracking
-    if given is None and run_dir and storage.exists(storage.join(run_dir, "run.json")):
+    if given is None and run_dir and is_run(run_dir):
         given = read_run(run_dir).get("tracking")  # a repeated command must not end the curves in silence
     values = {**site.tracking, **(given or {})}
     options = build(TrackingConfig, values, "tracking")

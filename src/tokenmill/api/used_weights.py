@@ -13,6 +13,7 @@ from tokenmill.executors.inputs.downloads import describe_models
 from tokenmill.executors.inputs.weights_origin import WeightsOrigin
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.record.files import is_job
 from tokenmill.tokens.special import COMPANIONS, TOKENIZER_NAME
 
 __all__: list[str] = []
@@ -77,7 +78,7 @@ def _find_replaced_files(run_dir: str, urls: set[str]) -> list[str]:
     # Jobs of earlier options count too, since the same options bring their results back.
     for name in storage.list_names(jobs_url):
         folder = JobFolder(storage.join(jobs_url, name))
-        if not storage.exists(folder.at("job.yaml")) or is_fresh(folder):
+        if not is_job(folder.url) or is_fresh(folder):
             continue
         if any(path.rstrip("/") in urls for source in folder.sources.values() for path in source.paths):
             changes += [change for change in changed_inputs(folder) if _concerns_model(change, urls)]

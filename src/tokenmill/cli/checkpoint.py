@@ -21,6 +21,7 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import folders_of, recipe_status
 from tokenmill.executors.training_status import TrainingStatus, read_training_statuses
 from tokenmill.html import units
+from tokenmill.object_store.run_names import MANIFEST_JSON
 from tokenmill.operations.job_labels import state_label
 
 __all__ = ["checkpoint"]
@@ -117,7 +118,7 @@ def _statuses(folder: JobFolder) -> list[TrainingStatus]:
 
 
 def _is_complete(folder: JobFolder) -> bool:
-    return "manifest.json" in storage.list_names(folder.url)
+    return MANIFEST_JSON in storage.list_names(folder.url)
 
 
 def _wait(folder: JobFolder, request: str, deadline: float) -> bool:

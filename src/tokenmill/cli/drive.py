@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from tokenmill import recipes, storage
+from tokenmill import recipes
 from tokenmill.api.driving import DriverArguments, drive_run, leave_run, with_secrets
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
 from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
@@ -16,6 +16,7 @@ from tokenmill.environment import variable
 from tokenmill.errors import IdentityError
 from tokenmill.executors.control.controller import check_kind, hand_over, with_standby
 from tokenmill.executors.control.trust import confirm_run
+from tokenmill.executors.record.files import locate_run_file
 from tokenmill.executors.run_state import driver_of, read_run
 
 __all__: list[str] = []
@@ -44,7 +45,7 @@ def drive(
         check_kind("gate", executor)
         leave_run(run_dir, controller, executor)
         return
-    loaded = recipes.recipe_of_run(run["recipe"], storage.join(run_dir, "run.json"))
+    loaded = recipes.recipe_of_run(run["recipe"], locate_run_file(run_dir))
     is_ending = False
 
     def on_time_limit(signum: int, frame: FrameType | None) -> None:

@@ -15,6 +15,7 @@ from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.executors.inputs.weights_origin import find_origin, refuse_adapter
 from tokenmill.executors.job import Piece
 from tokenmill.executors.quota.removal import Remover
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import folders_of
 from tokenmill.html.units import rough_duration
 from tokenmill.models.gguf.file import parts_of
@@ -113,7 +114,7 @@ def _source(model: str, port: str) -> str:
     url = folder_of(model, port)
     if not storage.list_files(url):
         raise InputError("no model here", where=model, got="nothing", fix="check the path")
-    if not storage.exists(storage.join(storage.absolute(model), "run.json")):
+    if not is_run(storage.absolute(model)):
         return url
     jobs = folders_of(storage.absolute(model))
     names = list(jobs)

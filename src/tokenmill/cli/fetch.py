@@ -14,6 +14,7 @@ from tokenmill.config import Place
 from tokenmill.errors import IdentityError
 from tokenmill.executors.inputs.finder import FETCH_RUN, InputFinder
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import read_run
 
 __all__ = ["fetch"]
@@ -61,7 +62,7 @@ def fetch(
 def _refuse_used(folder: str, urls: tuple[str, ...]) -> None:
     """Refuse a folder with other files, which would become part of the input."""
     run_dir = storage.join(folder, FETCH_RUN)
-    if storage.exists(storage.join(run_dir, "run.json")):
+    if is_run(run_dir):
         before = tuple(read_run(run_dir)["recipe"]["inputs"]["source"])
         held = f"the files of {', '.join(before)}" if before != urls else ""
     else:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from tokenmill import recipes, storage
+from tokenmill import recipes
 from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.cli.command import Output, RunArgument, command
@@ -14,6 +14,7 @@ from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.quota.intermediates import with_release
 from tokenmill.executors.quota.release import ReleasedPort, release_ports
 from tokenmill.executors.quota.removal import LeftFile, collect_left
+from tokenmill.executors.record.files import locate_run_file
 from tokenmill.executors.run_state import folders_of, read_run
 from tokenmill.html import units
 from tokenmill.operations.gc import gc as collect
@@ -43,7 +44,7 @@ def gc(
     with collect_left() as left:
         if release:  # first: under a full quota it makes room for the archives
             confirm_run(run_dir)  # the entries are imported
-            jobs = with_release(recipes.recipe_of_run(run["recipe"], storage.join(run_dir, "run.json"))).jobs
+            jobs = with_release(recipes.recipe_of_run(run["recipe"], locate_run_file(run_dir))).jobs
             released = release_ports(run_dir, jobs, dry_run=dry_run)
             for each in () if dry_run else released:
                 folders_of(run_dir)[each.job].upgrade()

@@ -3,10 +3,10 @@
 import time
 from collections.abc import Mapping
 
-from tokenmill import storage
 from tokenmill.api.placement import PlacementOptions, executor_class, load_placement, make_executor
 from tokenmill.executors.backends.capabilities import DescribesQueue
 from tokenmill.executors.launch import Executor, Launch, launches_of
+from tokenmill.executors.record.files import has_manifest
 from tokenmill.executors.run_state import driver_of, folders_of
 
 __all__: list[str] = []
@@ -51,7 +51,7 @@ class Queue:
         owner: dict[str, str] = {}
         launches: list[Launch] = []
         for name, folder in folders_of(self._run_dir).items():
-            if not storage.exists(folder.at("manifest.json")):
+            if not has_manifest(folder.url):
                 own = launches_of(folder)
                 launches += own
                 owner |= dict.fromkeys((launch.token for launch in own), name)

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from tokenmill import recipes, storage
+from tokenmill import recipes
 from tokenmill.api.driving import (
     DriverArguments,
     RecipeRun,
@@ -38,6 +38,7 @@ from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.quota.intermediates import with_release
+from tokenmill.executors.record.files import locate_run_file
 from tokenmill.executors.run_state import read_run
 
 __all__: list[str] = []
@@ -82,7 +83,7 @@ def resume(
         use_frozen_code(run_dir, chosen, "resume")
     if not dry_run:
         serve_torchrun_rank(chosen, run_dir)
-    loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], storage.join(run_dir, "run.json"))
+    loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], locate_run_file(run_dir))
     if overrides:
         run = _change_run(run_dir, overrides, release or _has_released(loaded), update_code)
         manner = RunMode(dry_run=dry_run, detach=detach, controller=controller)

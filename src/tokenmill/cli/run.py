@@ -20,6 +20,7 @@ from tokenmill.cli.command import (
     command,
 )
 from tokenmill.executors.backends.torchrun import serve_if_rank
+from tokenmill.executors.record.files import is_run
 
 __all__: list[str] = []
 
@@ -49,7 +50,7 @@ def run(
         serve_torchrun_rank(placement, folder)
     loaded = load_run(recipe, folder, overrides, manner, output)
     if run_dir is None:
-        is_begun = storage.exists(storage.join(folder, "run.json"))
+        is_begun = is_run(folder)
         refuse_other_inputs(loaded.recipe, folder)
         if not (output.quiet or output.json):
             print(f"run folder: {folder}{', which is continued' if is_begun else ''}", file=sys.stderr)

@@ -22,6 +22,7 @@ from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
 from tokenmill.executors.inputs.model_names import path_or_hub
 from tokenmill.executors.inputs.weights_origin import find_origin
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.secrets import exposure_warning
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
 from tokenmill.tokens.chat.messages import template_options
@@ -122,7 +123,7 @@ def _print_run_origin(model: str, output: Output) -> None:
     """Name the job that a run's weights come from now; a submitted server prints that only to its log."""
     from tokenmill.inference.loading import folder_of
 
-    if storage.exists(storage.join(storage.absolute(model), "run.json")):
+    if is_run(storage.absolute(model)):
         with contextlib.suppress(InputError):  # the run may have a checkpoint by the time the server starts
             print_origin(find_origin(model, folder_of(model, "checkpoint")), output)
 

@@ -20,6 +20,7 @@ from tokenmill.api.plan_view import show_plan
 from tokenmill.cli.command import Output, SetOption
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import JobStatus, read_run, recipe_status
 from tokenmill.executors.secrets import exposure_warning
 from tokenmill.serving.job import ADDRESS_NAME, is_healthy
@@ -121,7 +122,7 @@ def submit(words: Sequence[str], options: JobOptions, output: Output) -> None:
 
 def _refuse_other_server(run_dir: str, shown: str, config: Mapping[str, Any]) -> None:
     """Refuse a folder in which a different server still runs, since ``status`` would lose track of it."""
-    if not storage.exists(storage.join(run_dir, "run.json")):
+    if not is_run(run_dir):
         return
     [old], [status] = read_run(run_dir)["recipe"]["jobs"], recipe_status(run_dir)
     if status.state in ("running", "planned") and _canonical(old["config"]) != _canonical(config):

@@ -14,7 +14,9 @@ from tokenmill import storage
 from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.cli.command import Output, command
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import driver_of
+from tokenmill.object_store.run_names import RUN_JSON
 from tokenmill.operations.controller_status import controller_label, find_controller
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import state_of_run
@@ -48,7 +50,7 @@ def status(
     output: Output,
 ) -> None:
     """Show a run's progress, usage, goodput and events, or list runs; ``--quiet`` prints their states."""
-    if not folders and storage.exists(storage.join(storage.absolute(run_dir), "run.json")):
+    if not folders and is_run(storage.absolute(run_dir)):
         _show_run(run_dir, prometheus, output, watch=watch)
         return
     given = [run_dir, *(folders or ())]
@@ -80,7 +82,7 @@ def _find_or_refuse(folders: Sequence[str]) -> list[str]:
         raise InputError(
             "no run in this folder" if len(folders) == 1 else "no run in these folders",
             where=", ".join(folders),
-            expected=f"run.json, there or up to {MAX_DEPTH} levels below",
+            expected=f"{RUN_JSON}, there or up to {MAX_DEPTH} levels below",
             fix="check the path, or start one with tokenmill run RECIPE --run-dir FOLDER; "
             "`tokenmill recipes` lists the recipes",
         )

@@ -23,6 +23,7 @@ from tokenmill.editing.shells import CompletedWord
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.named_files import named_files
 from tokenmill.executors.run_state import read_run
+from tokenmill.object_store.run_names import RUN_JSON
 from tokenmill.recipes.keys.short import find_model_input, preview_overrides
 
 __all__: list[str] = []
@@ -135,7 +136,7 @@ def _find_paths(typed: str) -> list[CompletedWord]:
 def _find_runs(typed: str) -> list[CompletedWord]:
     """Return the runs that begin with a text, also those in ``runs``; other folders, which may hold some."""
     folders = [path.text for path in _find_paths(typed) if not path.is_whole]
-    runs = [folder for folder in folders if os.path.isfile(_expand(f"{folder}run.json"))]
+    runs = [folder for folder in folders if os.path.isfile(_expand(f"{folder}{RUN_JSON}"))]
     found = _whole(run.removesuffix("/") for run in runs)
     if not typed and (usual := _find_runs("runs/")):
         return found + usual

@@ -11,8 +11,10 @@ from tokenmill import moved, storage
 from tokenmill.errors import ConfigError, IdentityError
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.record.files import is_job, is_run, locate_run_file
 from tokenmill.executors.run_state import read_run
 from tokenmill.executors.sources import Source
+from tokenmill.object_store.run_names import RUN_JSON
 
 __all__ = ["Node", "lay_out", "refuse_foreign", "source_of", "write_run"]
 
@@ -73,7 +75,7 @@ def _as_cut(job: Job, input_identities: Mapping[str, str], run_url: str, folders
         return job
     for name in folders:
         folder = JobFolder(storage.join(run_url, "jobs", name))
-        if name.rpartition("-")[0] != job.name or not storage.exists(folder.at("job.yaml")):
+        if name.rpartition("-")[0] != job.name or not is_job(folder.url):
             continue
         if folder.job.workload is not None:  # a user set the sizes, which must not outlast their --set
             continue
@@ -96,7 +98,7 @@ def _as_begun(job: Job, input_identities: Mapping[str, str], run_url: str) -> Jo
         return job
     former = replace(job, config=job.former_config)
     folder = _folder(run_url, job, identity_of(former, input_identities))
-    if not storage.exists(folder.at("job.yaml")):
+    if not is_job(folder.url):
         return job
     # an empty former_config marks values that a user set, which must not outlast their --set; but no user of
     # a release without ``sized`` can have set an option that came with it
@@ -169,7 +171,7 @@ def refuse_foreign(recipe: Recipe, run_url: str) -> None:
             expected="a path, s3:// or gs://",
             fix="choose another --run-dir; inputs may stay there",
         )
-    if storage.exists(storage.join(run_url, "run.json")):
+    if is_run(run_url):
         old = read_run(run_url)["name"]
         if old != recipe.name:
             raise IdentityError(
@@ -183,7 +185,7 @@ def refuse_foreign(recipe: Recipe, run_url: str) -> None:
         raise IdentityError(
             "the folder is not empty and holds no run",
             where=run_url,
-            expected="an empty folder, or one with run.json",
+            expected=f"an empty folder, or one with {RUN_JSON}",
             got=", ".join(names[:5]),
             fix="choose another --run-dir",
         )
@@ -195,7 +197,7 @@ def _as_spelled(node: Node) -> Node:
     Queued tasks and controllers run the frozen code of the release that began the job, which knows only that.
     """
     first_name = moved.first_name(node.job.entry)
-    if first_name == node.job.entry or not storage.exists(node.folder.at("job.yaml")):
+    if first_name == node.job.entry or not is_job(node.folder.url):
         return node
     recorded = node.folder.job.entry
     is_same = moved.first_name(recorded) == first_name
@@ -209,7 +211,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         IdentityError: the folder holds a run of another recipe, or something that is no run.
     """
     refuse_foreign(recipe, run_url)
-    url = storage.join(run_url, "run.json")
+    url = locate_run_file(run_url)
     before: dict[str, Any] = read_run(run_url) if storage.exists(url) else {"created": time.time()}
     nodes = {name: _as_spelled(node) for name, node in nodes.items()}
     for node in nodes.values():

@@ -18,6 +18,8 @@ from tokenmill import storage
 from tokenmill.executors.quota.layout import MAX_ENTRIES, locate_job, subfolder_of
 from tokenmill.executors.quota.marks import released_ports
 from tokenmill.executors.quota.removal import Remover
+from tokenmill.executors.record.files import has_manifest, locate_run_file
+from tokenmill.object_store.run_names import MANIFEST_JSON
 
 __all__ = ["pinned", "refresh_latest", "show_latest"]
 
@@ -43,7 +45,7 @@ def refresh_latest(run_url: str) -> set[str]:
     if not storage.is_local(run_url):
         return set()
     current = _current_folders(run_url)
-    complete = {name for name, url in current.items() if storage.exists(storage.join(url, "manifest.json"))}
+    complete = {name for name, url in current.items() if has_manifest(url)}
     latest = os.path.join(storage.local_path(run_url), "latest")
     with _log_os_errors(latest):
         for name in os.listdir(latest) if storage.exists(latest) else ():
@@ -61,7 +63,7 @@ def show_latest(job_url: str) -> None:
     name = job_folder.rpartition("-")[0]
     if not storage.is_local(job_url) or _current_folders(run_url).get(name) != job_url:
         return
-    if not storage.exists(storage.join(job_url, "manifest.json")):
+    if not has_manifest(job_url):
         return
     if not Remover(run_url).is_inside(f"latest/{name}"):
         return
@@ -69,7 +71,7 @@ def show_latest(job_url: str) -> None:
     folder, new = os.path.join(latest, name), os.path.join(latest, f".{name}.{os.urandom(6).hex()}")
     ports: dict[str, list[tuple[str, str]]] = {}
     released = released_ports(job_url)
-    for output in storage.read_json(storage.join(job_url, "manifest.json"))["outputs"]:
+    for output in storage.read_json(storage.join(job_url, MANIFEST_JSON))["outputs"]:
         port, _, rest = output["name"].partition("/")
         if port not in released and not {"", ".."} & set(output["name"].split("/")):
             ports.setdefault(port, []).append((rest, output["path"]))
@@ -104,7 +106,7 @@ def _remove_links(folder: str) -> None:
 
 def _current_folders(run_url: str) -> dict[str, str]:
     """Job -> URL of its current folder; empty if there is no run."""
-    url = storage.join(run_url, "run.json")
+    url = locate_run_file(run_url)
     if not run_url or not storage.exists(url):
         return {}
     return {row["name"]: locate_job(run_url, row["folder"]) for row in storage.read_json(url)["jobs"]}

@@ -52,8 +52,10 @@ from tokenmill.executors.quota.layout import PER_GROUP, FileLayout, is_reference
 from tokenmill.executors.quota.marks import end_restoring, refuse_released
 from tokenmill.executors.quota.release import release_ready
 from tokenmill.executors.quota.removal import Remover, withdraw_progress
+from tokenmill.executors.record.files import has_manifest, is_job
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.sources import Source, digest_of, files_of_parts, recorded_source
+from tokenmill.object_store.run_names import JOB_YAML, MANIFEST_JSON
 
 __all__ = ["FORMAT", "JobFolder", "input_files"]
 
@@ -115,7 +117,7 @@ class JobFolder:
                 name: json.loads(storage.dump_json(asdict(source))) for name, source in sources.items()
             },
         }
-        if storage.exists(self.at("job.yaml")):
+        if is_job(self.url):
             old = self.record["identity"]
             if old != identity:
                 raise IdentityError(
@@ -131,7 +133,7 @@ class JobFolder:
 
     def _write_record(self, record: Mapping[str, Any]) -> None:
         text = json.dumps(record, indent=2, ensure_ascii=False)  # valid YAML, and fast to parse
-        storage.write_atomic(self.at("job.yaml"), text.encode() + b"\n")
+        storage.write_atomic(self.at(JOB_YAML), text.encode() + b"\n")
         for name in ("record", "job"):
             self.__dict__.pop(name, None)
 
@@ -144,10 +146,10 @@ class JobFolder:
             VersionError: it was written by another version.
         """
         try:
-            record = json.loads(storage.read_bytes(self.at("job.yaml")))
+            record = json.loads(storage.read_bytes(self.at(JOB_YAML)))
         except ValueError as error:
             fix = "if an older version wrote it, start a new run folder"
-            raise StorageError("job.yaml is not JSON", where=self.url, got=str(error), fix=fix) from error
+            raise StorageError(f"{JOB_YAML} is not JSON", where=self.url, got=str(error), fix=fix) from error
         if record.get("format") not in (1, FORMAT):
             raise VersionError(
                 "a job folder of another version",
@@ -161,7 +163,7 @@ class JobFolder:
     @property
     def revision(self) -> int:
         """The revision of outputs that the job began with, so that a repair writes the same bytes again."""
-        return int(self.record.get("revision", 1)) if storage.exists(self.at("job.yaml")) else _REVISION
+        return int(self.record.get("revision", 1)) if is_job(self.url) else _REVISION
 
     @property
     def _first_format(self) -> int:
@@ -201,7 +203,7 @@ class JobFolder:
         try:
             refuse_released(source.folder, source.port, f"{self.url}, input {name}", is_same_run=is_same_run)
         except InputError:
-            if not storage.exists(self.at("manifest.json")):  # else a surplus task, with nothing to do
+            if not has_manifest(self.url):  # else a surplus task, with nothing to do
                 raise
 
     def publish_plan(self) -> None:
@@ -490,10 +492,10 @@ class JobFolder:
         """Invalidate a record by moving it to ``withdrawn/``; a crash may leave it in both places."""
         for cached in ("_plan_header", "referable"):
             self.__dict__.pop(cached, None)
-        if name == "manifest.json":
+        if name == MANIFEST_JSON:
             hide_latest(self.url)
         if storage.exists(self.at(name)):
-            if name == "manifest.json":
+            if name == MANIFEST_JSON:
                 end_restoring(self.url)
             storage.write_atomic(self.at("withdrawn", name), storage.read_bytes(self.at(name)))
             storage.remove(self.at(name))
@@ -512,7 +514,7 @@ class JobFolder:
 
     def manifest(self) -> dict[str, Any] | None:
         """The published manifest; None while the job is not complete."""
-        return self._read_optional("manifest.json")
+        return self._read_optional(MANIFEST_JSON)
 
     def finish(self, launch: str) -> bool:
         """Publish the manifest if every shard is done; True if they are.
@@ -543,7 +545,7 @@ class JobFolder:
 
     def publish_manifest(self) -> bool:
         """Publish the manifest if every shard is done; True if it exists afterwards."""
-        if storage.exists(self.at("manifest.json")):
+        if has_manifest(self.url):
             return True
         num_shards = self.num_shards()
         if num_shards is None or len(self.done()) < num_shards:
@@ -552,7 +554,7 @@ class JobFolder:
         manifest = merge_commits(self.record, self.commits())
         if manifest["num_shards"] < num_shards:  # records were withdrawn or folded meanwhile
             return False
-        if storage.publish_once(self.at("manifest.json"), storage.dump_json(manifest, indent=1)):
+        if storage.publish_once(self.at(MANIFEST_JSON), storage.dump_json(manifest, indent=1)):
             release_ready(self.url)
             show_latest(self.url)
         return True
@@ -573,7 +575,7 @@ def input_files(source: Source, name: str, run_url: str = "") -> list[InputFile]
 
 def _parent_files(source: Source) -> list[InputFile]:
     parent = JobFolder(source.folder)
-    if not storage.exists(parent.at("job.yaml")):
+    if not is_job(parent.url):
         raise InputError(
             "the result of another run is missing",
             where=parent.url,
@@ -585,7 +587,7 @@ def _parent_files(source: Source) -> list[InputFile]:
         raise InputError(
             "a job was started before its input was complete",
             where=parent.url,
-            expected="manifest.json",
+            expected=MANIFEST_JSON,
             got=f"{len(parent.done())} of {parent.num_shards()} shards done",
             fix="tokenmill resume",
         )

@@ -31,6 +31,8 @@ from tokenmill.executors.leases import is_running, machine_id
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.sweep import recorded_sweep
 from tokenmill.executors.quota.layout import locate_job
+from tokenmill.executors.record.files import has_manifest, locate_run_file
+from tokenmill.object_store.run_names import RUN_JSON
 from tokenmill.telemetry import Number
 from tokenmill.values import unknown
 
@@ -97,12 +99,12 @@ def read_run(run_url: str) -> dict[str, Any]:
     Raises:
         InputError: the folder is not a run.
     """
-    url = storage.join(run_url, "run.json")
+    url = locate_run_file(run_url)
     if not storage.exists(url):
         raise InputError(
             "no run in this folder",
             where=run_url,
-            expected="run.json",
+            expected=RUN_JSON,
             fix="check the path, or start one with tokenmill run RECIPE --run-dir FOLDER; "
             "`tokenmill recipes` lists the recipes",
         )
@@ -225,7 +227,7 @@ def queue_of(run_url: str) -> QueueView:
 
     def submissions() -> Iterable[Submission]:
         folders = folders_of(run_url).values()
-        incomplete = [folder for folder in folders if not storage.exists(folder.at("manifest.json"))]
+        incomplete = [folder for folder in folders if not has_manifest(folder.url)]
         return [*submissions_of(incomplete), *controllers_of(run_url)]
 
     return QueueView(submissions)

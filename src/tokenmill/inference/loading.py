@@ -20,6 +20,7 @@ from tokenmill.errors import InputError
 from tokenmill.executors.inputs.model_names import hub_name, open_hub_model, path_or_hub
 from tokenmill.executors.inputs.weights_origin import refuse_adapter
 from tokenmill.executors.job import Piece
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import folders_of, refuse_swept
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
@@ -32,6 +33,7 @@ from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
 from tokenmill.models.layers.named import changed_code_warning
 from tokenmill.models.stored import StoredModel, find_model
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.object_store.run_names import RUN_JSON
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
@@ -42,7 +44,6 @@ __all__ = ["LoadedModel", "checkpoint_engine", "folder_of", "load_model", "lone_
 
 _RESULT = re.compile(r"(.+):([\w-]+)\.([\w-]+)")
 _RUN = re.compile(r"(.+)/(?:jobs|latest)/[\w-]+/.+")
-_RUN_FILE = "run.json"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -193,14 +194,14 @@ def folder_of(place: str, port: str) -> str:
     """
     if match := _RESULT.fullmatch(place):
         run, job, port = match.groups()
-        if storage.exists(storage.join(run, _RUN_FILE)):
+        if is_run(run):
             return _results(run, port, place, job)[-1]
     found = path_or_hub(place, missing=f"no {'tokenizer' if port == 'tokenizer' else 'model'} here")
     if storage.is_hub_model(found) and port in ("tokenizer", "adapter"):
         return open_hub_model(found).download(has_weights=port == "adapter")
     found = fetch_model(found, place)
     url = found if "://" in found else storage.absolute(found)
-    if _RUN_FILE in storage.list_names(url):
+    if RUN_JSON in storage.list_names(url):
         return _results(url, port, place)[-1]
     return url
 
@@ -248,7 +249,7 @@ def _tokenizer_of_training(url: str, place: str) -> Tokenizer:
     beside = f"{url.rstrip('/').rpartition('/')[0]}/tokenizer"
     if TOKENIZER_NAME in storage.list_names(beside):
         return _tokenizer_at(beside)
-    if (match := _RUN.fullmatch(url)) and storage.exists(storage.join(match[1], _RUN_FILE)):
+    if (match := _RUN.fullmatch(url)) and is_run(match[1]):
         return _tokenizer_at(_results(match[1], "tokenizer", place)[-1])
     raise InputError(
         "a checkpoint without its tokenizer",

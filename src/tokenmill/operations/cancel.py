@@ -28,6 +28,7 @@ from tokenmill.executors.backends.slurm.queue_view import (
 from tokenmill.executors.launch import Executor, is_queued, launches_of
 from tokenmill.executors.leases import HEARTBEATS_PER_LEASE, is_running
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.record.files import is_job
 from tokenmill.executors.run_state import driver_of, find_shard, folders_of, is_on_this_machine
 
 __all__ = ["cancel", "cancel_shard"]
@@ -99,7 +100,7 @@ def _find_replaced(run_url: str, job: str | None) -> list[JobFolder]:
     current = {folder.url for folder in folders_of(run_url).values()}
     names = storage.list_names(storage.join(run_url, "jobs"))
     urls = [storage.join(run_url, "jobs", name) for name in names if job in (None, name.rpartition("-")[0])]
-    folders = [JobFolder(url) for url in urls if url not in current and storage.exists(f"{url}/job.yaml")]
+    folders = [JobFolder(url) for url in urls if url not in current and is_job(url)]
     return [
         folder
         for folder in folders

@@ -39,6 +39,7 @@ from tokenmill.executors.ledger import FORMAT, JobFolder
 from tokenmill.executors.quota.marks import was_restored
 from tokenmill.executors.quota.release import references_of
 from tokenmill.executors.quota.removal import CHECKPOINT_FILE, FOREIGN, JOB_FILE, Remover
+from tokenmill.executors.record.files import has_manifest, is_job
 from tokenmill.executors.run_state import driver_of, folders_of
 from tokenmill.operations.idle import live_launches
 
@@ -134,7 +135,7 @@ def _is_large(folder: JobFolder) -> bool:
 def _fold(folder: JobFolder, live: set[str]) -> None:
     if not set(folder.launch_order()) & live and Remover(folder.url).is_inside():
         folder.upgrade()
-        is_complete = storage.exists(folder.at("manifest.json"))
+        is_complete = has_manifest(folder.url)
         folder.folding.fold(folder.num_shards() or 0, is_complete=is_complete, has_ended=True)
 
 
@@ -275,7 +276,7 @@ def find_uploads(
 
 def _read(folder: JobFolder) -> _Ledger:
     ledger = _Ledger()
-    if not storage.exists(folder.at("job.yaml")):
+    if not is_job(folder.url):
         return ledger
     for commit in folder.commits():
         ledger.done.add(commit["shard"])

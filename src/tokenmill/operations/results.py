@@ -14,6 +14,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.executors.documents.watch import SKIPPED_TITLE
 from tokenmill.executors.inputs.other_runs import merge_command_of_run
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import read_run
 from tokenmill.executors.secrets.streams import filtered_streams
 from tokenmill.html.units import counted
@@ -180,7 +181,7 @@ def print_next(report: Mapping[str, Any], run_dir: str) -> None:
 
 def _allowed_modules(run_dir: str) -> list[str]:
     """Return the modules that a run allows for custom layers; none if the folder has only its results."""
-    if not storage.exists(storage.join(run_dir, "run.json")):
+    if not is_run(run_dir):
         return []
     jobs = read_run(run_dir)["recipe"]["jobs"]
     return sorted({module for job in jobs for module in job.get("allow_modules", ())})

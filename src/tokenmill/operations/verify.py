@@ -35,14 +35,16 @@ from tokenmill.executors.quota.layout import PER_GROUP, group_name, is_reference
 from tokenmill.executors.quota.marks import released_ports, was_restored
 from tokenmill.executors.quota.release import references_of
 from tokenmill.executors.quota.removal import RECORDED_OUTPUT, Remover
+from tokenmill.executors.record.files import has_manifest, is_job
 from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.sources import Source, digest_of
+from tokenmill.object_store.run_names import MANIFEST_JSON
 from tokenmill.operations.idle import refuse_live
 
 __all__ = ["Damage", "Verification", "repair", "verify"]
 
 _BLOCK_BYTES = 1 << 20
-_PLAN, _MANIFEST = "plan.jsonl", "manifest.json"
+_PLAN = "plan.jsonl"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,7 +93,7 @@ def verify(
             owners = {output["path"].split("/")[1] for output in references_of(url)}
             chosen |= {storage.join(url.rpartition("/")[0], owner) for owner in owners}
     for name, folder in folders_of(run_url).items():
-        if folder.url in chosen and storage.exists(folder.at("job.yaml")):
+        if folder.url in chosen and is_job(folder.url):
             _JobVerifier(name, folder, result, on_progress, checked).run()
     return result
 
@@ -137,7 +139,7 @@ class _JobVerifier:
     def _check_plan(self) -> int | None:
         """Number of shards; None without a valid plan."""
         if not storage.exists(self.folder.at(_PLAN)):
-            if storage.exists(self.folder.at(_MANIFEST)):
+            if has_manifest(self.folder.url):
                 self._report(None, _PLAN, "is gone")
             return None
         try:
@@ -217,15 +219,15 @@ class _JobVerifier:
             manifest = self.folder.manifest()
             merged = json.loads(storage.dump_json(merge_commits(self.folder.record, iter(commits))))
         except (KeyError, TypeError, ValueError, InputError, StorageError, OSError) as error:
-            self._report_error(None, _MANIFEST, f"cannot be made or read: {error}", error)
+            self._report_error(None, MANIFEST_JSON, f"cannot be made or read: {error}", error)
             return
         if manifest is None:
             return
         if num_shards is not None and num_shards != len(commits):
-            self._report(None, _MANIFEST, f"exists, with {len(commits)} of {num_shards} commit records")
+            self._report(None, MANIFEST_JSON, f"exists, with {len(commits)} of {num_shards} commit records")
         for key in ("identity", "num_shards", "outputs", "counters", "figures"):
             if manifest.get(key) != merged[key]:
-                self._report(None, _MANIFEST, f"does not agree with the commit records: {key}")
+                self._report(None, MANIFEST_JSON, f"does not agree with the commit records: {key}")
                 return
 
 
@@ -291,7 +293,7 @@ def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[
         _refuse_linked_records(folders[name], [damage for damage in damages if damage.job == name])
     for name in reversed(list(folders)):
         if name in downstream or name in damaged:
-            folders[name].withdraw(_MANIFEST)
+            folders[name].withdraw(MANIFEST_JSON)
         planless = any(damage.job == name and damage.file == _PLAN for damage in damages)
         if name in downstream or planless:
             folders[name].withdraw(_PLAN)

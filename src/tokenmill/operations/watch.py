@@ -17,6 +17,7 @@ from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.backends.slurm.queue_view import QueueView
 from tokenmill.executors.leases import Observer
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.record.files import has_manifest
 from tokenmill.executors.run_state import JobStatus, driver_of, job_status, queue_of, read_run
 from tokenmill.operations.cost import Usage, UsageTracker, prices_of
 from tokenmill.operations.goodput import AttemptHistory, TrainingView
@@ -145,7 +146,7 @@ class _JobWatch:
 
     def status(self, *, driven: bool, queue: QueueView) -> JobStatus:
         """State of the job; cached once it is complete."""
-        if self._complete is not None and storage.exists(self._folder.at("manifest.json")):
+        if self._complete is not None and has_manifest(self._folder.url):
             return self._complete.status
         return job_status(self._folder, driven=driven, queue=queue)
 

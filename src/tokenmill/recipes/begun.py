@@ -21,6 +21,7 @@ from tokenmill.executors.inputs.model_names import describe_commit
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import input_files
 from tokenmill.executors.ports import role_of_entry
+from tokenmill.executors.record.files import is_job, is_run
 from tokenmill.executors.run_state import read_run
 from tokenmill.recipes.robots import keep_begun_without_robots
 
@@ -61,7 +62,7 @@ def _with_begun_snapshots(recipe: Recipe, run_url: str) -> Recipe:
     """Return the recipe with each model of the Hub as the cached folder that the run began with, if any."""
     named = {name: urls[0] for name, urls in recipe.inputs.items() if len(urls) == 1}
     named = {name: url for name, url in named.items() if storage.is_hub_model(url)}
-    if not named or not storage.exists(storage.join(run_url, "run.json")):
+    if not named or not is_run(run_url):
         return recipe
     begun = read_run(run_url)["recipe"]["inputs"]
     kept = {
@@ -108,7 +109,7 @@ def _has_pinned_model(begun: Node, options: Mapping[str, Any]) -> bool:
 
 
 def _is_recorded(node: Node) -> bool:
-    return storage.exists(node.folder.at("job.yaml"))
+    return is_job(node.folder.url)
 
 
 def _changes_nothing(node: Node, options: Mapping[str, Any]) -> bool:

@@ -8,12 +8,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from tokenmill import storage
 from tokenmill.errors import ConfigError
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.inputs.finder import input_url
 from tokenmill.executors.inputs.robots_records import find_robots_records
 from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.record.files import is_job
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.overrides import ROBOTS_JOBS, apply_pending_overrides
 
@@ -111,7 +111,7 @@ def keep_begun_without_robots(recipe: Recipe, run_url: str) -> Recipe:
 
     def is_begun(candidate: Recipe) -> bool:
         nodes = lay_out(candidate, run_url)
-        return any(storage.exists(nodes[name].folder.at("job.yaml")) for name in readers)
+        return any(is_job(nodes[name].folder.url) for name in readers)
 
     inputs = {name: paths for name, paths in recipe.inputs.items() if name != _FOUND}
     jobs = [job for job in recipe.jobs if not job.entry.startswith(_ENTRIES)]

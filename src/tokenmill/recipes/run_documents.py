@@ -21,6 +21,7 @@ from tokenmill.executors.inputs.other_runs import results_of
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.ports import role_of_entry
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import folders_of
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 
@@ -204,6 +205,6 @@ def _option(value: Any, *keys: str) -> str:
 def _is_run(path: str) -> bool:
     if path and "*" not in path and (storage.is_local(path) or path.startswith(_RUN_STORES)):
         with contextlib.suppress(StorageError, NetworkError):  # the listing of the input reports it
-            has_record = storage.exists(storage.join(path, "run.json"))
+            has_record = is_run(path)
             return has_record and bool(storage.list_names(storage.join(path, "jobs")))
     return False

@@ -15,6 +15,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.inputs.finder import input_home
 from tokenmill.executors.job import Recipe
+from tokenmill.executors.record.files import is_job, is_run
 from tokenmill.executors.run_state import folders_of, read_run
 from tokenmill.recipes.begun import keep_begun_trainings
 from tokenmill.recipes.editions import EDITION, file_of_edition, has_new_defaults
@@ -32,7 +33,7 @@ def load_for_run(path: str, overrides: Sequence[str], run_dir: str) -> tuple[Rec
     edition does not understand is a ``ConfigError``.
     """
     run_url = storage.absolute(run_dir)
-    if not storage.exists(storage.join(run_url, "run.json")):
+    if not is_run(run_url):
         return keep_begun_trainings(load_recipe(path, overrides), run_url), path
     url = find_recipe(path)
     has_changed = file_of_edition(url, 1) != url
@@ -110,7 +111,7 @@ def _load_edition(url: str, overrides: Sequence[str], run_url: str, edition: int
 
 
 def _count_recorded(recipe: Recipe, run_url: str) -> int:
-    return sum(storage.exists(node.folder.at("job.yaml")) for node in lay_out(recipe, run_url).values())
+    return sum(is_job(node.folder.url) for node in lay_out(recipe, run_url).values())
 
 
 def _with_begun_installation(recipe: Recipe, overrides: Sequence[str], run_url: str) -> Recipe:

@@ -28,6 +28,7 @@ from tokenmill.executors.planning.estimate import (
     estimator,
 )
 from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.executors.record.files import is_job
 from tokenmill.executors.sources import Source
 from tokenmill.models.stored import find_model, read_model
 from tokenmill.tokens.shards import open_shards
@@ -229,7 +230,7 @@ def _with_begun_length(trainer: TrainerConfig, task: Task) -> TrainerConfig:
     another batch size, but with another warm-up it would start anew.
     """
     own = JobFolder(task.job_url)
-    if not storage.exists(own.at("job.yaml")):
+    if not is_job(own.url):
         return trainer
     for folder in (own, *_find_twins(own.job, own.url, own.sources)):
         state = _read_last_state(folder)

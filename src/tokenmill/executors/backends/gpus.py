@@ -19,11 +19,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
-from tokenmill import storage
 from tokenmill.child_python import python_command
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch
+from tokenmill.executors.record.files import has_manifest
 from tokenmill.executors.worker import VISIBLE_GPUS, variables
 
 __all__ = [
@@ -167,7 +167,7 @@ class GpuPool:
         if free >= gpus_of(job, num_tasks):
             return num_tasks
         # a launch never grows, so it waits for the GPUs of complete jobs, whose tasks are about to exit
-        is_brief = any(storage.exists(each.launch.folder.at("manifest.json")) for each in self._reservations)
+        is_brief = any(has_manifest(each.launch.folder.url) for each in self._reservations)
         if not is_brief and free < least and job.name not in self._warned:
             self._warned.add(job.name)
             holders = sorted({each.launch.folder.job.name for each in self._reservations})

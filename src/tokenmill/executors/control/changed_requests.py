@@ -10,11 +10,11 @@ import shlex
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill import storage
 from tokenmill.executors.backends.slurm.queue_view import submission_of
 from tokenmill.executors.graph import Node
 from tokenmill.executors.launch import Executor, Launch, launches_of
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.record.files import is_job, is_run
 from tokenmill.executors.run_state import folders_of, read_run
 from tokenmill.object_store.sharing import user_name
 
@@ -40,13 +40,13 @@ def withdraw_changed_requests(
 
     ``resume``, ``evaluate`` and ``fetch`` do so. ``run`` warns, since its change may be just a new default.
     """
-    if not executor.queues or not storage.exists(storage.join(run_url, "run.json")):
+    if not executor.queues or not is_run(run_url):
         return
     recorded = {job["name"]: job["resources"] for job in read_run(run_url)["recipe"]["jobs"]}
     folders = folders_of(run_url)
     withdrawn: dict[str, Launch] = {}
     for name, node in nodes.items():
-        if name not in folders or not storage.exists(folders[name].at("job.yaml")):
+        if name not in folders or not is_job(folders[name].url):
             continue
         if folders[name].url != node.folder.url:
             _warn_of_replaced(name, _find_live(folders[name], executor), run_url)

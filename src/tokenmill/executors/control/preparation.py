@@ -8,6 +8,7 @@ from tokenmill.executors.graph import Node, write_run
 from tokenmill.executors.inputs.pins import pin_inputs
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.quota.restore import restore_released
+from tokenmill.executors.record.files import is_job
 
 __all__ = ["prepare_run"]
 
@@ -19,13 +20,13 @@ def prepare_run(
     new_tolerance = {
         name
         for name, node in nodes.items()
-        if storage.exists(node.folder.at("job.yaml")) and node.folder.job.tolerance != node.job.tolerance
+        if is_job(node.folder.url) and node.folder.job.tolerance != node.job.tolerance
     }
     # A trainer has failed with the array that samples for it, so a changed array gives it another try.
     served_anew = [
         node.job.config.get("trainer")
         for node in nodes.values()
-        if "definition" in node.job.config and not storage.exists(node.folder.at("job.yaml"))
+        if "definition" in node.job.config and not is_job(node.folder.url)
     ]
     write_run(recipe, run_url, nodes)
     restore_released(nodes)

@@ -22,6 +22,7 @@ from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import IdentityError, TokenmillError
 from tokenmill.executors.secrets.streams import unfiltered
+from tokenmill.object_store.run_names import JOB_YAML, RUN_JSON
 from tokenmill.object_store.sharing import user_name
 
 __all__: list[str] = []
@@ -29,8 +30,8 @@ __all__: list[str] = []
 TRUST_OPTION = "--trust-run"
 CONFIRMED_VARIABLE = "TOKENMILL_CONFIRMED_RUN"
 """The run for which a command has given the notice, before it started again under the frozen code."""
-_RECORDS = ("run.json", "placement.json", "telling.json", "command.json", "code", "container", "jobs")
-_INNER_RECORDS = ("code/*", "code/site/*", "container/*", "jobs/*/job.yaml")
+_RECORDS = (RUN_JSON, "placement.json", "telling.json", "command.json", "code", "container", "jobs")
+_INNER_RECORDS = ("code/*", "code/site/*", "container/*", f"jobs/*/{JOB_YAML}")
 _CODE_KEYS = ("entry", "kind", "function", "factory", "tools", "allow_modules")
 _DOTTED_NAME = re.compile(r"(?!tokenmill\.)\w+([.:]\w+)+")
 _MAX_SHOWN = 3
@@ -135,9 +136,9 @@ def _abridge(names: Sequence[str]) -> str:
 
 def _list_uses(run: Path) -> dict[str, list[str]]:
     """Return what the records name, by kind; nothing is imported for this."""
-    record = _read_texts(run / "run.json")
+    record = _read_texts(run / RUN_JSON)
     jobs = [(keys, text) for keys, text in record if keys[:2] == ("recipe", "jobs")]
-    for path in sorted(run.glob("jobs/*/job.yaml")):  # workers read these, and not run.json
+    for path in sorted(run.glob(f"jobs/*/{JOB_YAML}")):  # workers read these, and not run.json
         jobs += [(keys, text) for keys, text in _read_texts(path) if "sources" not in keys]
     placement = _read_texts(run / "placement.json")
     telling = _read_texts(run / "telling.json")

@@ -12,6 +12,7 @@ from tokenmill.executors.inputs.listing import list_input, read_pin
 from tokenmill.executors.inputs.model_names import describe_commit, open_hub_model
 from tokenmill.executors.inputs.options import split_options
 from tokenmill.executors.job import Recipe
+from tokenmill.executors.record.files import has_manifest
 
 __all__ = ["MODEL_INPUTS", "NAMED_INPUTS", "TOKENIZER_INPUTS", "describe_models", "download_models"]
 
@@ -37,7 +38,7 @@ def download_models(recipe: Recipe, run_dir: str) -> None:
     needed = [
         (text, key not in TOKENIZER_INPUTS)
         for job, key, text in readers
-        if not storage.exists(nodes[job].folder.at("manifest.json"))
+        if not has_manifest(nodes[job].folder.url)
     ]
     for text, has_weights in dict.fromkeys(needed):
         url = _at_commit_of(text, read_pin(run_url, text))

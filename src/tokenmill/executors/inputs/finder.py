@@ -22,6 +22,7 @@ from tokenmill.executors.inputs.options import split_options
 from tokenmill.executors.inputs.other_runs import FormatOption, find_result, refuse_mixed, result_named
 from tokenmill.executors.job import Result
 from tokenmill.executors.latest import pinned
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import folders_of
 
 __all__ = [
@@ -129,7 +130,7 @@ def _refuse_unfetched(url: str, where: str) -> None:
     """Refuse a path at or below a folder that ``tokenmill fetch`` has not yet filled."""
     folders = (storage.local_path(url), *storage.local_path(url).parents) if storage.is_local(url) else ()
     for run in (str(folder / FETCH_RUN) for folder in folders):
-        if storage.exists(f"{run}/run.json") and folders_of(run)["fetch"].manifest() is None:
+        if is_run(run) and folders_of(run)["fetch"].manifest() is None:
             raise InputError(
                 "the folder is not completely fetched",
                 where=where,

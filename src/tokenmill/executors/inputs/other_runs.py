@@ -16,6 +16,7 @@ from tokenmill.executors.inputs.downloads import MODEL_INPUTS
 from tokenmill.executors.job import Result
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.quota.marks import refuse_released
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import driver_of, folders_of
 
 __all__ = ["merge_command", "merge_command_of_run", "results_of"]
@@ -38,7 +39,7 @@ def result_named(text: str, *, is_path: bool) -> str:
         text: as it was given; the folder ``RUN/latest/job/port`` also names the result.
         is_path: whether there is a file or folder of this name.
     """
-    if (match := _LATEST.fullmatch(storage.absolute(text))) and _is_run(match[1]):
+    if (match := _LATEST.fullmatch(storage.absolute(text))) and is_run(match[1]):
         return f"{match[1]}:{match[2]}.{match[3]}"
     return text if not is_path and _RESULT.fullmatch(text) else ""
 
@@ -59,7 +60,7 @@ def find_result(text: str, where: str, spell: FormatOption, name: str = "") -> R
     assert match is not None, "result_named checks the form"
     run, job, port = match[1], match[2], match[3] or ""
     base = storage.absolute(run)
-    if not _is_run(base):
+    if not is_run(base):
         near = _run_beside(run)
         raise InputError(
             "no such input: neither a path nor the result of a run",
@@ -114,7 +115,7 @@ def refuse_mixed(
     asked = storage.absolute(path)
     here = storage.absolute(".") + "/"  # for short paths in fixes
     run = asked.removesuffix("/jobs").removesuffix("/latest")
-    if (run != asked or any(match[1] == run for match in matches.values())) and _is_run(run):
+    if (run != asked or any(match[1] == run for match in matches.values())) and is_run(run):
         of_run = folders_of(run)
         known = results_of(of_run.values())
         run = run.removeprefix(here)
@@ -219,10 +220,6 @@ def _port_of(parents: Iterable[str], folders: Sequence[str], name: str) -> str:
     return read[0] if read else _closest(name, sorted(ports)) if ports else "PORT"
 
 
-def _is_run(url: str) -> bool:
-    return storage.exists(storage.join(url, "run.json"))
-
-
 def _ports(folder: JobFolder) -> list[str] | None:
     """Output ports of a job; None if it is not complete."""
     manifest = folder.manifest()
@@ -239,7 +236,7 @@ def _run_beside(run: str) -> str:
     """The run in the same folder with the nearest name; empty if there is none."""
     parent, slash, name = run.rpartition("/")
     near = difflib.get_close_matches(name, storage.list_names(parent or "."), n=_MAX_CANDIDATES, cutoff=0.0)
-    return next((url for other in near if _is_run(url := f"{parent}{slash}{other}")), "")
+    return next((url for other in near if is_run(url := f"{parent}{slash}{other}")), "")
 
 
 def _incomplete(text: str, run: str, folder: JobFolder, where: str) -> InputError:

@@ -7,6 +7,7 @@ from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.executors.inputs.model_names import describe_commit
 from tokenmill.executors.inputs.other_runs import merge_command, results_of
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import folders_of
 
 __all__ = ["WeightsOrigin", "find_origin", "refuse_adapter"]
@@ -105,4 +106,4 @@ def _last_tokenizer(run: str) -> str:
 
 
 def _is_run(path: str) -> bool:
-    return storage.exists(storage.join(storage.absolute(path), "run.json"))
+    return is_run(storage.absolute(path))

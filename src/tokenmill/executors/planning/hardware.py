@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError
+from tokenmill.executors.record.files import locate_run_file
 from tokenmill.values import check_range
 
 __all__ = ["Hardware", "read_hardware", "read_run_hardware"]
@@ -73,7 +74,7 @@ def read_hardware(job_url: str) -> Hardware | None:
 
 def read_run_hardware(run_url: str) -> Hardware | None:
     """Return the GPUs that a run was planned for; None if it has recorded none."""
-    url = storage.join(run_url, "run.json")
+    url = locate_run_file(run_url)
     if not storage.exists(url):
         return None
     recorded = storage.read_json(url).get("hardware")

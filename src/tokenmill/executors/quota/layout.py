@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from tokenmill import storage
 from tokenmill.errors import FormatError
+from tokenmill.executors.record.files import locate_run_file
 
 __all__ = [
     "MAX_ENTRIES",
@@ -49,7 +50,7 @@ def locate_job(run_url: str, folder: str) -> str:
     if not re.fullmatch(JOB_FOLDER, folder):
         raise FormatError(
             "the run names a job's folder that is not in the run",
-            where=storage.join(run_url, "run.json"),
+            where=locate_run_file(run_url),
             expected="jobs/NAME-IDENTITY",
             got=folder,
             fix="correct the path in that file",

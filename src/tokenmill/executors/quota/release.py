@@ -23,6 +23,8 @@ from tokenmill.executors.quota.intermediates import releases
 from tokenmill.executors.quota.layout import is_reference, locate_job, resolve
 from tokenmill.executors.quota.marks import FOLDER, mark_url, released_ports
 from tokenmill.executors.quota.removal import RECORDED_OUTPUT, Remover
+from tokenmill.executors.record.files import has_manifest, locate_run_file
+from tokenmill.object_store.run_names import JOB_YAML, MANIFEST_JSON
 
 __all__ = [
     "ReleasedPort",
@@ -93,7 +95,7 @@ def references_of(job_url: str) -> list[Output]:
 
 def _recorded(run_url: str) -> tuple[list[Job], dict[str, str]]:
     """The graph of a run's jobs, and their folders; empty for a job outside of a run."""
-    url = storage.join(run_url, "run.json")
+    url = locate_run_file(run_url)
     if not run_url or not storage.exists(url):
         return [], {}
     run = storage.read_json(url)
@@ -110,7 +112,7 @@ def _release(
     # children first: once its references are released, a child no longer holds its parent's files
     for name, port in sorted(wanted, key=lambda key: -order.index(key[0])):
         url, readers = urls[name], wanted[name, port]
-        if _is_whole(url, port) or not all(_is_complete(urls[reader]) for reader in readers):
+        if _is_whole(url, port) or not all(has_manifest(urls[reader]) for reader in readers):
             continue
         outputs = _manifest_outputs(url)
         is_complete = outputs is not None
@@ -139,7 +141,7 @@ def _is_held(job_url: str, port: str, gone: Container[tuple[str, str]]) -> bool:
     """Whether a reader of a port has references that stay; a reader under an earlier config counts too."""
     jobs_url = job_url.rpartition("/")[0]
     for url in (storage.join(jobs_url, name) for name in storage.list_names(jobs_url)):
-        record = storage.join(url, "job.yaml")
+        record = storage.join(url, JOB_YAML)
         sources = storage.read_json(record)["sources"].values() if storage.exists(record) else ()
         name = job_url.rpartition("/")[2]
         is_reader = any((each["folder"].rpartition("/")[2], each["port"]) == (name, port) for each in sources)
@@ -184,12 +186,8 @@ def _is_whole(job_url: str, port: str) -> bool:
         return False
 
 
-def _is_complete(job_url: str) -> bool:
-    return storage.exists(storage.join(job_url, "manifest.json"))
-
-
 def _manifest_outputs(job_url: str) -> list[Output] | None:
-    url = storage.join(job_url, "manifest.json")
+    url = storage.join(job_url, MANIFEST_JSON)
     return list(storage.read_json(url)["outputs"]) if storage.exists(url) else None
 
 

@@ -26,6 +26,8 @@ from tokenmill.executors.quota.marks import (
     released_ports,
     was_restored,
 )
+from tokenmill.executors.record.files import has_manifest
+from tokenmill.object_store.run_names import MANIFEST_JSON
 
 __all__ = ["jobs_to_do", "needed_again", "restore_released"]
 
@@ -87,7 +89,7 @@ def _restoring_ports(folder: JobFolder) -> set[str]:
 def _drop_missing(folder: JobFolder, ports: Set[str]) -> None:
     """Withdraw the manifest and the commits with missing files of these ports; the marks go last."""
     was_complete = _is_complete(folder) or bool(_restoring_ports(folder))
-    folder.withdraw("manifest.json")
+    folder.withdraw(MANIFEST_JSON)
     dropped: set[int] = set()
     for _, group in itertools.groupby(folder.commits(), lambda commit: commit["shard"] // PER_GROUP):
         commits = list(group)
@@ -160,4 +162,4 @@ def _has_stale_plan(node: Node) -> bool:
 
 
 def _is_complete(folder: JobFolder) -> bool:
-    return storage.exists(folder.at("manifest.json"))
+    return has_manifest(folder.url)

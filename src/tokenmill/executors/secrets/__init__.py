@@ -28,6 +28,7 @@ from urllib.parse import quote, unquote
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError
+from tokenmill.executors.record.files import locate_run_file
 from tokenmill.executors.secrets.streams import filter_stream
 from tokenmill.html.units import printable
 from tokenmill.native.folders import user_cache
@@ -270,7 +271,7 @@ def merged(recipe: Mapping[str, str], site: Mapping[str, str]) -> dict[str, str]
 
 def files_of_run(run_url: str) -> dict[str, str]:
     """Names and files of a run's secrets, from run.json; empty for a folder that is no run."""
-    url = storage.join(run_url, "run.json")
+    url = locate_run_file(run_url)
     return dict(storage.read_json(url)["recipe"].get("secrets", {})) if storage.exists(url) else {}
 
 

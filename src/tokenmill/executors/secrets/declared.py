@@ -18,6 +18,7 @@ from urllib.parse import unquote
 from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.executors import secrets
+from tokenmill.executors.record.files import locate_run_file
 from tokenmill.executors.secrets import MIN_VALUE_CHARS, Redactor
 
 if TYPE_CHECKING:  # every command imports this module
@@ -62,7 +63,7 @@ def recipe_redactor(recipe: "Recipe", targets: Sequence[str] = ()) -> Redactor:
 
 def run_redactor(run_url: str) -> Redactor:
     """Return the redactor of what a run has recorded; a folder that is no run declares nothing."""
-    url = storage.join(run_url, "run.json")
+    url = locate_run_file(run_url)
     if not run_url or not storage.exists(url):
         return build_redactor((), {}, ())
     run = storage.read_json(url)

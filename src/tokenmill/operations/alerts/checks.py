@@ -17,6 +17,7 @@ from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.events import Event
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.record.files import has_manifest
 from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.training_status import training_status_url
 from tokenmill.html.units import duration, size
@@ -58,7 +59,7 @@ class RunChecks:
         folders = [
             folder
             for folder in folders_of(self._run_url).values()
-            if not storage.exists(folder.at("manifest.json")) and not folder.is_cancelled()
+            if not has_manifest(folder.url) and not folder.is_cancelled()
         ]
         events = []
         checkpoint_bytes = 0

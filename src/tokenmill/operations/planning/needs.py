@@ -14,6 +14,7 @@ from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.estimate import Duration, JobEstimate
 from tokenmill.executors.ports import role_of_entry
+from tokenmill.executors.record.files import is_job
 from tokenmill.operations.goodput import AttemptHistory
 
 __all__ = ["JobNeeds", "Machine", "estimate_needs", "find_machine", "wall_seconds"]
@@ -136,7 +137,7 @@ def _on_machine(needs: JobNeeds, machine: Machine | None) -> JobNeeds:
 def _without_progress(needs: JobNeeds) -> JobNeeds:
     """Take off the shards that are done, or the steps up to a training's last checkpoint."""
     folder = JobFolder(needs.preview.folder)
-    if not storage.exists(folder.at("job.yaml")) or folder.manifest() is not None:
+    if not is_job(folder.url) or folder.manifest() is not None:
         return needs  # one with a manifest is due again, for outputs that were released
     attempts = AttemptHistory(folder).poll()
     statuses = [each.status for each in attempts if each.status]

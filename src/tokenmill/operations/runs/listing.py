@@ -18,8 +18,10 @@ from typing import Any, TypeVar
 from tokenmill import storage
 from tokenmill.errors import MissingExtraError, TokenmillError
 from tokenmill.executors.backends.slurm.queue_view import QueueView, share_query
+from tokenmill.executors.record.files import locate_run_file
 from tokenmill.executors.run_state import driver_of, queue_of, read_run
 from tokenmill.object_store.confinement import is_inside
+from tokenmill.object_store.run_names import MANIFEST_JSON, RUN_JSON
 from tokenmill.operations.cost import prices_of, total
 from tokenmill.operations.job_labels import shards_done, state_label, state_of_run
 from tokenmill.operations.runs.remaining import RunEta, done_share, estimate_run
@@ -108,7 +110,7 @@ def find_runs(folders: Sequence[str], on_error: Callable[[str], None] = _log.war
         urls = _new_folders(level, seen)
         level = []
         for url, names in zip(urls, _map(list_folder, urls, urls), strict=True):
-            if "run.json" in names:
+            if RUN_JSON in names:
                 runs.append(url)
             else:
                 level += filter(_may_be_folder, (storage.join(url, name) for name in names))
@@ -180,7 +182,7 @@ class RunWatch:
             if self._stamp is not None and self._stamp == self._read_stamp():
                 return True
             run = read_run(self.url)
-            self._manifests = [storage.join(self.url, row["folder"], "manifest.json") for row in run["jobs"]]
+            self._manifests = [storage.join(self.url, row["folder"], MANIFEST_JSON) for row in run["jobs"]]
             self._stamp = self._read_stamp()
             self._watcher = None  # its complete jobs may have run again
             if summary := _summarize_report(self.url, run, self._manifests):
@@ -192,7 +194,7 @@ class RunWatch:
     def _read_stamp(self) -> object:
         """Return a value that changes when a complete run is extended, repaired or removed."""
         if storage.is_local(self.url):
-            return [storage.written_at(url) for url in (storage.join(self.url, "run.json"), *self._manifests)]
+            return [storage.written_at(url) for url in (locate_run_file(self.url), *self._manifests)]
         return storage.list_names(storage.join(self.url, "drivers")), time.monotonic() // _REMOTE_SECONDS
 
     def _poll_jobs(self, queue: QueueView) -> None:

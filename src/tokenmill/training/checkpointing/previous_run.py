@@ -31,6 +31,7 @@ from tokenmill.checkpoint_index import (
 from tokenmill.errors import FormatError, StorageError
 from tokenmill.executors.job import Job, Task
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.record.files import is_job
 from tokenmill.executors.sources import Source
 from tokenmill.training.samples.skipping import SKIP_OPTIONS, SkippedData
 from tokenmill.training.trainer_config import TrainerConfig
@@ -134,7 +135,7 @@ def _learned(job: Job) -> dict[str, Any]:
 
 def _current(task: Task, identity: "RunIdentity") -> _Current | None:
     own = JobFolder(task.job_url)
-    if not storage.exists(own.at("job.yaml")):
+    if not is_job(own.url):
         return None
 
     def differences(other: JobFolder, state: State) -> _Differences:

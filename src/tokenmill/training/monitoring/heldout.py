@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill import storage
 from tokenmill.executors.job import Job, Task
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.record.files import is_job
 from tokenmill.training.learner import Learner
 from tokenmill.training.monitoring.metrics import finite
 from tokenmill.training.trainer_config import TrainerConfig
@@ -59,7 +59,7 @@ def _describe_fix(job: Job | None, *, is_empty: bool) -> str:
 def _find_tokenizing_job(task: Task, name: str) -> Job | None:
     """Return the job of this run that has chosen the documents of a held-out input."""
     own = JobFolder(task.job_url)
-    source = own.sources.get(name) if storage.exists(own.at("job.yaml")) else None
+    source = own.sources.get(name) if is_job(own.url) else None
     if source is None or not source.folder:
         return None
     job = JobFolder(source.folder).job

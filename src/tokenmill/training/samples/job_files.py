@@ -9,6 +9,7 @@ from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
 from tokenmill.executors.job import Piece
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.record.files import is_job
 
 __all__: list[str] = []
 
@@ -37,7 +38,7 @@ def find_job(url: str, near: JobFolder) -> JobFolder | None:
         return None
     # Records hold absolute URLs, and the run may have been moved since.
     folders = [JobFolder(storage.join(run, "jobs", match[2])) for run in (match[1], near.run_url)]
-    return next((folder for folder in folders if storage.exists(folder.at("job.yaml"))), None)
+    return next((folder for folder in folders if is_job(folder.url)), None)
 
 
 def read_inputs(folder: JobFolder) -> dict[str, list[Piece]]:

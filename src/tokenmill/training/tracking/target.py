@@ -12,6 +12,7 @@ from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.executors.job import Job
 from tokenmill.executors.planning.tracking import TrackerKind, TrackingConfig
+from tokenmill.executors.record.files import locate_run_file
 from tokenmill.values import build
 
 __all__ = ["TrackerTarget", "check_destination", "check_package", "find_target", "own_trackers"]
@@ -60,7 +61,7 @@ def find_target(
         changes: values that replace those of the section.
     """
     run_url, _, folder_name = job_url.rpartition("/jobs/")
-    url = storage.join(run_url, "run.json")
+    url = locate_run_file(run_url)
     run = storage.read_json(url) if run_url and storage.exists(url) else {}
     options = build(TrackingConfig, {**run.get("tracking", {}), **(changes or {})}, "tracking")
     group = options.name or run_url.rpartition("/")[2]

@@ -17,6 +17,7 @@ from tokenmill import storage
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import OWN_JOBS, read_config, run_client
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.object_store.run_names import MANIFEST_JSON
 from tokenmill.object_store.sharing import user_name
 
 __all__ = [
@@ -119,7 +120,7 @@ def controllers_of(run_url: str) -> list[Submission]:
 def is_open(folder: JobFolder, launch: str) -> bool:
     """Whether a launch is the newest of an incomplete job, and neither a driver nor a user has closed it."""
     closed = (folder.at("submissions", launch, name) for name in ("judged.json", _ABANDONED))
-    if any(map(storage.exists, (folder.at("manifest.json"), *closed))):
+    if any(map(storage.exists, (folder.at(MANIFEST_JSON), *closed))):
         return False
     return folder.launch_order()[-1:] == [launch]
 
