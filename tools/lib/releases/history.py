@@ -1,0 +1,73 @@
+"""The released commits, and their files from git."""
+
+import io
+import shutil
+import subprocess
+import tarfile
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True)
+class Release:
+    """A commit whose names and stored files must keep working."""
+
+    name: str
+    commit: str
+
+    def is_at_least(self, name: str) -> bool:
+        """Whether this is the named release or a later one."""
+        names = [release.name for release in RELEASES]
+        return names.index(self.name) >= names.index(name)
+
+
+RELEASES = (
+    Release("0.1", "3b8f82481ae1bd8f376202a5883734fa13b478e8"),
+    Release("0.2", "57a3b5edd613ce85f050eca9e753451dd4bb799c"),
+    Release("0.3", "88484d0b3fa664df0dd034049f44566d60ed5beb"),
+    Release("0.4", "934c0581eb76165fae8d7c714f684976e4c05f00"),
+    # It was given out without a number of its own; the changelog has its changes under 0.5.0.
+    Release("c0bf1b7", "c0bf1b7393a361deee1836625476c150aa13ad77"),
+)
+
+
+def explain_absence(root: Path, release: Release) -> str:
+    """Return why a checkout cannot give a release, and how to get it; empty if it can."""
+    if shutil.which("git") is None:
+        return "git is not installed; on Debian: apt-get install git"
+    if not (root / ".git").exists():
+        return f"{root} has no history; run this in a checkout that git clone has made"
+    shallow = _git(root, "rev-parse", "--is-shallow-repository")
+    if shallow.returncode:
+        return f"git cannot read {root}: {shallow.stderr.decode(errors='replace').strip()}"
+    if _git(root, "cat-file", "-e", f"{release.commit}^{{tree}}").returncode == 0:
+        return ""
+    if shallow.stdout.strip() == b"true":
+        return f"this shallow clone lacks commit {release.commit[:7]}; to fetch it: git fetch --unshallow"
+    return f"this clone lacks commit {release.commit[:7]}; to fetch it: git fetch origin {release.commit}"
+
+
+def read_sources(root: Path, release: Release) -> dict[str, str]:
+    """Return the text of a release's modules, by their paths from src."""
+    sources = {}
+    with tarfile.open(fileobj=io.BytesIO(_archive(root, release, "src"))) as archive:
+        for member in archive:
+            file = archive.extractfile(member) if member.name.endswith(".py") else None
+            if file is not None:
+                sources[member.name.removeprefix("src/")] = file.read().decode()
+    return sources
+
+
+def unpack(root: Path, release: Release, folder: Path) -> None:
+    """Write what a release needs to run into a new folder."""
+    folder.mkdir(parents=True)
+    archive = _archive(root, release, "src", "configs", "slurm", "pyproject.toml")
+    subprocess.run(["tar", "-xf", "-", "-C", folder], input=archive, check=True)
+
+
+def _archive(root: Path, release: Release, *paths: str) -> bytes:
+    return subprocess.check_output(["git", "-C", root, "archive", release.commit, *paths])
+
+
+def _git(root: Path, *words: str) -> subprocess.CompletedProcess[bytes]:
+    return subprocess.run(["git", "-C", root, *words], capture_output=True, check=False)
