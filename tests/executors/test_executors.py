@@ -17,6 +17,7 @@ from entries import SUPPORT, lab_site, make_recipe
 from ledgers import make_run
 from run_folders import attempts, outputs, wait_for_workers
 
+from tokenmill import __version__
 from tokenmill.errors import ConfigError, IdentityError, InputError, JobError
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.backends.local import LocalExecutor
@@ -179,7 +180,7 @@ def test_a_worker_of_another_version_is_refused(text_folder: Path, tmp_path: Pat
     run_recipe(make_recipe(text_folder), str(run), LocalExecutor())
     upper = next((run / "jobs").glob("upper-*"))
     (upper / "job.yaml").write_text(
-        (upper / "job.yaml").read_text().replace('"tokenmill": "0.1.0"', '"tokenmill": "9.9.9"')
+        (upper / "job.yaml").read_text().replace(f'"tokenmill": "{__version__}"', '"tokenmill": "9.9.9"')
     )
     words = ["-m", "tokenmill.executors.worker", "--job-folder", str(upper), "--launch", "00000000"]
     environment = os.environ | {"SLURM_ARRAY_TASK_ID": "0"}

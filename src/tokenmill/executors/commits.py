@@ -15,6 +15,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
+from tokenmill.executors.frozen.versions import read_driver_version
 from tokenmill.executors.quota.layout import PER_GROUP, parse_numbers
 from tokenmill.executors.quota.removal import Remover
 from tokenmill.telemetry import Counters, Report
@@ -240,7 +241,7 @@ def merge_commits(record: Mapping[str, Any], commits: Iterable[Mapping[str, Any]
             )
     return {
         "format": record["format"],
-        "tokenmill": record["tokenmill"],
+        "tokenmill": read_driver_version(record),
         "identity": record["identity"],
         "name": record["job"]["name"],
         "num_shards": num_shards,

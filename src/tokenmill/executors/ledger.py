@@ -37,11 +37,11 @@ from dataclasses import asdict
 from functools import cached_property
 from typing import Any
 
-import tokenmill
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, StorageError, VersionError
 from tokenmill.executors.commits import Commits, merge_commits
 from tokenmill.executors.failures import quarantine_reason
+from tokenmill.executors.frozen.versions import build_version_keys
 from tokenmill.executors.inputs.listing import files_of_paths
 from tokenmill.executors.job import Job, Resources, Sharding, Tolerance
 from tokenmill.executors.latest import hide_latest, show_latest
@@ -109,7 +109,7 @@ class JobFolder:
         """
         record = {
             "format": FORMAT,
-            "tokenmill": tokenmill.__version__,
+            **build_version_keys(self.run_url),
             "revision": _REVISION,
             "identity": identity,
             "job": json.loads(storage.dump_json(job.recorded())),

@@ -28,6 +28,7 @@ from tokenmill.executors.array import work_array
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.packages import check_packages
+from tokenmill.executors.frozen.versions import read_driver_version
 from tokenmill.executors.gangs.gang import work_gang
 from tokenmill.executors.job import Shard
 from tokenmill.executors.launch import is_queued
@@ -240,7 +241,9 @@ def work(
 
 def check_version(folder: JobFolder) -> None:
     """Raise ``VersionError`` if another version of tokenmill launched the job."""
-    wanted = folder.record["tokenmill"]
+    if loader.active_snapshot():  # the launch chose this code, whichever driver has written the record since
+        return
+    wanted = read_driver_version(folder.record)
     if wanted != tokenmill.__version__:
         raise VersionError(
             "this worker is of another version than the launch",
