@@ -26,7 +26,7 @@
 A message says what happened, where, what was expected against what was found, and what to do next.
 """
 
-from typing import Any
+from typing import Any, Literal
 
 __all__ = [
     "ConfigError",
@@ -53,6 +53,9 @@ __all__ = [
     "WorldError",
 ]
 
+ErrorTag = Literal["", "no_answer", "no_such_revision", "offline", "out_of_range"]
+"""Cases that a caller handles apart from other errors of their class. No code reads a message for this."""
+
 
 class TokenmillError(Exception):
     """An error whose message a user can act on.
@@ -63,11 +66,23 @@ class TokenmillError(Exception):
         expected: what was expected.
         got: what was found.
         fix: what to do next.
+        tag: the case, for code that catches the error.
+        names_rank: the message names the ranks at fault, which need not include the one that raises it.
     """
 
     def __init__(
-        self, what: str, *, where: str = "", expected: str = "", got: str = "", fix: str = ""
+        self,
+        what: str,
+        *,
+        where: str = "",
+        expected: str = "",
+        got: str = "",
+        fix: str = "",
+        tag: ErrorTag = "",
+        names_rank: bool = False,
     ) -> None:
+        self.tag = tag
+        self.names_rank = names_rank
         self.what, self.where, self.expected, self.got, self.fix = what, where, expected, got, fix
         parts = [("where", where), ("expected", expected), ("got", got), ("fix", fix)]
         super().__init__("\n".join([what, *(f"  {key}: {value}" for key, value in parts if value)]))
@@ -125,6 +140,9 @@ class StorageError(TokenmillError):
 
 class NetworkError(StorageError):
     """A server stayed busy or silent despite retries; the file may be sound, and readable later."""
+
+    last_problem = ""
+    """The failure of the last try, if there were several."""
 
 
 class IdentityError(TokenmillError):
