@@ -8,6 +8,9 @@ from lib.ranks import pool, succeeded
 from training_programs import CONFIG, Outcome, train
 
 from tokenmill import checkpoint
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.operations.curves.figures import figures_so_far
+from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.training.trainer_config import TrainerConfig
 
 Inputs = dict[str, list[str]]
@@ -38,6 +41,12 @@ def files(folder: Path, step: int) -> dict[str, bytes]:
 def metrics(outcome: Outcome, folder: Path) -> list[dict[str, Any]]:
     path = next(item["path"] for item in outcome.outputs if item["name"] == "metrics/metrics.jsonl")
     return [json.loads(line) for line in (folder / path).read_text().splitlines()]
+
+
+def plots(folder: Path) -> dict[str, dict[str, list[list[float]]]]:
+    """The lines that the report draws for a job's folder, by the title of their plot."""
+    figures = figures_so_far(CurveReader(JobFolder(str(folder))).poll())
+    return {figure["title"]: figure["lines"] for figure in figures}
 
 
 def steps(folder: Path) -> list[int]:

@@ -10,7 +10,7 @@ from tokenizers import Tokenizer as Backend
 from tokenizers import models, pre_tokenizers
 from trained import pieces_of
 from training_programs import CONFIG, MODEL, SHA256, changed, task_for, write_tokens
-from training_runs import one
+from training_runs import one, plots
 from typer.testing import CliRunner
 
 from tokenmill import checkpoint, recipes
@@ -157,8 +157,9 @@ def test_losses_before_and_after_survive_a_stop(given, tmp_path):
     resumed = one(tmp_path / "stopped", given, config)
     tables = [each for each in whole.figures + resumed.figures if each["title"].startswith("Held-out loss")]
     assert tables[0] == tables[1]
-    [curve] = [each["lines"]["held out"] for each in resumed.figures if each["title"] == "Loss"]
-    assert [curve[0], curve[-1]] == [[0, tables[0]["rows"][0][1]], [4, tables[0]["rows"][0][2]]]
+    curve = plots(tmp_path / "stopped")["Loss"]["held out"]
+    first, last = torch.tensor(tables[0]["rows"][0][1:], dtype=torch.float32).tolist()
+    assert [curve[0], curve[-1]] == [[0, first], [4, last]]
     assert [(name, after < before) for name, before, after in tables[0]["rows"]] == [
         ("heldout", True),
         ("tokens", True),

@@ -4,7 +4,7 @@ import json
 
 import pytest
 from training_programs import changed, task_for
-from training_runs import metrics, one
+from training_runs import metrics, one, plots
 
 from tokenmill.training import sweep
 from tokenmill.training.optimization.guard import GuardConfig
@@ -33,10 +33,10 @@ def test_the_table_has_the_rates_that_were_set_and_a_training_that_diverged(tmp_
 
 
 def test_the_held_out_curve_stays_on_one_sample(tmp_path, inputs):
-    plain = one(tmp_path / "plain", inputs, changed(num_steps=4, heldout_sequences=1))
+    one(tmp_path / "plain", inputs, changed(num_steps=4, heldout_sequences=1))
     larger = one(
         tmp_path / "larger", inputs, changed(num_steps=4, heldout_sequences=1, last_heldout_sequences=8)
     )
-    curve = plain.figures[0]["lines"]["held out"]
-    assert larger.figures[0]["lines"]["held out"] == curve
+    curve = plots(tmp_path / "plain")["Loss"]["held out"]
+    assert plots(tmp_path / "larger")["Loss"]["held out"] == curve
     assert metrics(larger, tmp_path / "larger")[-1]["heldout_loss"] != pytest.approx(curve[-1][1])

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from training_programs import CONFIG, MODEL, changed, task_for, write_tokens
-from training_runs import Inputs, files, metrics, one, steps, two
+from training_runs import Inputs, files, metrics, one, plots, steps, two
 
 from tokenmill import checkpoint
 from tokenmill.errors import ConfigError, InputError
@@ -39,8 +39,8 @@ def test_outputs_of_a_gang_of_two(tmp_path: Path, inputs: Inputs) -> None:
     assert [record["step"] for record in records] == [1, 2, 3, 4, 5, 6]
     assert [record["heldout_loss"] is not None for record in records] == [False, False, True] * 2
     assert all(record["mfu"] == "unknown" and record["tokens_per_second"] > 0 for record in records)
-    assert {figure["title"] for figure in first.figures} >= {"Loss", "Learning rate", "Training speed"}
-    assert list(first.figures[0]["lines"]) == ["training", "held out"]
+    assert plots(tmp_path).keys() >= {"Loss", "Learning rate", "Tokens per second"}
+    assert list(plots(tmp_path)["Loss"]) == ["training", "held out"]
 
 
 def test_two_ranks_equal_one(tmp_path: Path, inputs: Inputs) -> None:
@@ -137,7 +137,7 @@ def test_a_model_of_mup_learns_by_its_rules(tmp_path: Path, inputs: Inputs) -> N
 def test_no_held_out_input(tmp_path: Path, inputs: Inputs) -> None:
     outcome = one(tmp_path, {"tokens": inputs["tokens"]}, changed(num_steps=3))
     assert all(record["heldout_loss"] is None for record in metrics(outcome, tmp_path))
-    assert list(outcome.figures[0]["lines"]) == ["training"]
+    assert list(plots(tmp_path)["Loss"]) == ["training"]
 
 
 def last_heldout_loss(folder: Path, inputs: Inputs, texts: list[str], **values: Any) -> tuple[float, Any]:

@@ -1,12 +1,13 @@
 """Metrics and samples of a training: in its log, its status line, trackers, the report and a file."""
 
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from tokenmill import storage
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.session import Session
+from tokenmill.operations.curves.labels import METHOD_LABELS
 from tokenmill.training.monitoring.metrics import TimeLeft, finite, peak_memory_bytes
 from tokenmill.training.monitoring.status import StatusWriter
 from tokenmill.training.tracking.tracked_job import track_job
@@ -14,22 +15,6 @@ from tokenmill.values import plain
 
 __all__: list[str] = []
 
-PLOTS = {
-    "reward": "Reward",
-    "loss": "Loss of the method",
-    "accuracy": "Share of preferences in the right order",
-    "margin": "Reward of chosen less that of rejected",
-    "kl": "KL to the reference, nats an answer",
-    "entropy": "Entropy, nats a token",
-    "length": "Tokens of an answer",
-    "tool_calls": "Tool calls of an answer",
-    "sampling_rounds": "Batches that dynamic sampling drew",
-    "clipped": "Share of clipped tokens",
-    "sampler_mismatch": "Difference between the log-probabilities of sampler and trainer, nats a token",
-    "capped_weights": "Share of tokens whose importance weight is truncated",
-    "value_loss": "Loss of the value model",
-}
-"""Metric -> title."""
 _WARNINGS = {
     "skipped": "an update was skipped: loss or gradient is not finite",
     "unscored_prompts": "prompts were left out because an answer has no reward",
@@ -45,7 +30,6 @@ _WARNINGS = {
     "template_error": "the chat template refused a call or its result, which ended the answer",
     "too_many_turns": "answers reached max_tool_calling_iterations",
 }
-_MAX_POINTS = 200
 
 
 class Monitor:
@@ -89,7 +73,7 @@ class Monitor:
             self._status.add_point(step, {"tokens_per_second": self._status.tokens_per_second, **numbers})
         self._tracked.log(self._records[-1], step=step)
         self._tracked.flush()
-        names = [*PLOTS, *(f"heldout_{name}" for name in PLOTS)]
+        names = [*METHOD_LABELS, *(f"heldout_{name}" for name in METHOD_LABELS)]
         words = [
             f"step {step} of {self._num_steps}",
             *(f"{n} {numbers[n]:.4g}" for n in names if n in numbers),
@@ -105,14 +89,14 @@ class Monitor:
         self._tracked.close(error)
 
     def hand_over(self) -> None:
-        """Write the port ``metrics`` and the figures of the report."""
+        """Write the port ``metrics`` and the tables and samples of the report."""
         task, records = self._task, self._records
         if task.rank:
             return
         with task.output("metrics/metrics.jsonl") as file:
             file.writelines(map(storage.dump_json, records))
         task.counters.add("train_steps", self._num_steps)
-        self._plot()
+        self._add_summary()
         counts = {what: sum(bool(each.get(name)) for each in records) for name, what in _WARNINGS.items()}
         if notes := [
             f"In {count} of {len(records)} steps {what}." for what, count in counts.items() if count
@@ -127,26 +111,17 @@ class Monitor:
             ]
             task.report.texts(f"Samples of step {record['step']}", items=items)
 
-    def _plot(self) -> None:
+    def _add_summary(self) -> None:
         rows = []
-        for name, title in PLOTS.items():
-            own, heldout = (self._points(key) for key in (name, f"heldout_{name}"))
-            if not own:
+        for name in METHOD_LABELS:
+            values = self._values(name)
+            if not values:
                 continue
-            lines = {"training": _means(own, _MAX_POINTS)} | ({"held out": heldout} if heldout else {})
-            self._task.report.series(title, x_label="step", y_label=name, lines=lines)
-            tenth = max(1, len(own) // 10)
-            ends = [_means(part, 1)[0][1] for part in (own[:tenth], own[-tenth:], heldout[-1:]) if part]
-            rows.append([name, *(f"{value:.4g}" for value in ends), ""][:4])
+            tenth = max(1, len(values) // 10)
+            parts = (values[:tenth], values[-tenth:], self._values(f"heldout_{name}")[-1:])
+            rows.append([name, *(f"{statistics.fmean(part):.4g}" if part else "" for part in parts)])
         columns = ["metric", "first tenth", "last tenth", "held out"]
         self._task.report.table(f"Training of {self._task.job.name}", columns=columns, rows=rows)
 
-    def _points(self, name: str) -> list[tuple[int, float]]:
-        return [(each["step"], each[name]) for each in self._records if each.get(name) is not None]
-
-
-def _means(points: Sequence[tuple[int, float]], count: int) -> list[tuple[int, float]]:
-    """At most so many points, each the mean of neighbours."""
-    size = -(-len(points) // count)
-    parts = [points[start : start + size] for start in range(0, len(points), size)]
-    return [(part[-1][0], statistics.fmean(value for _, value in part)) for part in parts]
+    def _values(self, name: str) -> list[float]:
+        return [each[name] for each in self._records if each.get(name) is not None]

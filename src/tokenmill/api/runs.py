@@ -1,6 +1,5 @@
 """``tokenmill.open_run``: the state, metrics and outputs of a run, read from its folder."""
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -16,17 +15,14 @@ from tokenmill.executors.ledger import JobFolder, input_files
 from tokenmill.executors.quota.marks import released_ports
 from tokenmill.executors.run_state import JobStatus, driver_of, folders_of, read_run, recipe_status
 from tokenmill.executors.sources import Source
-from tokenmill.html.svg import plot_file
 from tokenmill.operations.job_labels import state_of_run
 from tokenmill.operations.report import write_report
 from tokenmill.operations.sweep import summarise_sweep
-from tokenmill.values import unknown
 
 __all__ = ["Plot", "Run", "open_run"]
 
 _MAX_MEMBERS = 4
 """With two losses each they use all eight colours."""
-_LOSSES = ("loss", "heldout_loss")
 
 
 @dataclass(frozen=True)
@@ -115,32 +111,17 @@ class Run:
     def plot(self, *metrics: str, job: str = "") -> Plot:
         """Draw metrics over the steps of a job, or of all trainings; by default the losses.
 
-        Of a sweep, the best four members are drawn.
+        The points are those of the report, from every step. Of a sweep, the best four members are drawn.
 
         Raises:
             ConfigError: there is no such job or metric.
             InputError: nothing is logged yet.
         """
-        points: dict[str, dict[str, list[tuple[float, float]]]] = {}
+        from tokenmill.operations.curves.image import draw_metrics  # it imports numpy
+
         worse = set() if job else self._find_worse_members()
-        for row in (each for each in self.metrics(job) if each["job"] not in worse):
-            # The last step may be measured on a larger sample too, which would put a kink into the curve.
-            row["heldout_loss"] = row.get("usual_heldout_loss", row.get("heldout_loss"))
-            for name, value in row.items():
-                if "step" in row and isinstance(value, int | float) and math.isfinite(value):
-                    points.setdefault(name, {}).setdefault(row["job"], []).append((row["step"], value))
-        if not points:
-            raise InputError(
-                "no metrics are logged yet",
-                where=f"{self.path}, job {job}" if job else self.path,
-                expected="a training that is complete or has a checkpoint",
-                fix=f"tokenmill status {self.path}",
-            )
-        names = metrics or [name for name in _LOSSES if name in points] or _LOSSES[:1]
-        if missing := [name for name in names if name not in points]:
-            raise unknown("metric", str(missing[0]), points, self.path)
-        lines = {f"{each}: {name}": line for name in names for each, line in points[name].items()}
-        return Plot(plot_file("step", ", ".join(metrics) or "loss", lines))
+        folders = {name: folder for name, folder in folders_of(self.path, job).items() if name not in worse}
+        return Plot(draw_metrics(folders, metrics, self.path, job))
 
     def sweep(self) -> list[dict[str, Any]]:
         """Return the rows of the sweep's table, the best first; none if the run has no sweep."""

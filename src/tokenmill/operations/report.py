@@ -23,6 +23,7 @@ from tokenmill.executors.run_state import JobStatus, driver_of, job_status, queu
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.secrets.declared import run_redactor
 from tokenmill.operations import cost
+from tokenmill.operations.curves.stored import is_curve
 from tokenmill.operations.funnel import funnel_of, reading_of
 from tokenmill.operations.goodput import AttemptHistory
 from tokenmill.operations.job_labels import state_of_run
@@ -73,15 +74,23 @@ def collect(run_url: str, redactor: Redactor | None = None, *, with_curves: bool
         InputError: the folder is not a run.
     """
     report = _collect_jobs(storage.absolute(run_url))
-    for job in report["jobs"]:
-        if with_curves and job["layout"] == "gang" and job["state"] != "waiting":
-            from tokenmill.operations.report_sections.curves import collect_curves  # it imports numpy
-
-            job.update(collect_curves(JobFolder(job["folder"]), is_complete=job["state"] == "complete"))
+    if with_curves:
+        report["jobs"] = [add_curves(job) for job in report["jobs"]]
     redactor = run_redactor(run_url) | (redactor or Redactor())
     for part in (report["run"], report["events"], report.get("sweep", {}), *report["jobs"]):
         part.update({key: redactor.value(part[key]) for key in _REDACTED_KEYS if key in part})
     return report
+
+
+def add_curves(job: dict[str, Any]) -> dict[str, Any]:
+    """Return a job of a report with its ``curves`` and ``curve_notes``, if it is a training."""
+    if job["layout"] != "gang" or job["state"] == "waiting":
+        return job
+    from tokenmill.operations.report_sections.curves import collect_curves  # it imports numpy
+
+    has_plots = any(is_curve(job, figure) for figure in job["figures"])
+    is_complete = job["state"] == "complete"
+    return job | collect_curves(JobFolder(job["folder"]), is_complete=is_complete, has_plots=has_plots)
 
 
 def _collect_jobs(run_url: str) -> dict[str, Any]:

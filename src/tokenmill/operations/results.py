@@ -18,6 +18,8 @@ from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import read_run
 from tokenmill.executors.secrets.streams import filtered_streams
 from tokenmill.html.units import counted
+from tokenmill.operations.curves.labels import PRETRAINING_LOSS_UNIT
+from tokenmill.operations.curves.stored import training_curves
 from tokenmill.operations.funnel import language_warnings
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.report_sections.consent import consent_figures
@@ -65,18 +67,17 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
 
     Every table of a job that no other job reads counts as a result.
     """
-    losses, texts = [], []
+    losses = [{"job": job["name"], **figure} for job in report["jobs"] for figure in _find_loss(job)]
+    texts = []
     tables: list[dict[str, Any]] = []
     for job in report["jobs"]:
         for figure in job["figures"]:
             result = {"job": job["name"], **figure}
-            if figure["title"] == "Loss" and figure.get("x_label") == "step":
-                losses.append(result)
-            elif figure["title"] == SKIPPED_TITLE:
+            if figure["title"] == SKIPPED_TITLE:
                 continue  # it is printed last, with its count
-            elif job.get("is_swept") and not figure["title"].startswith("Warnings of "):
+            if job.get("is_swept") and not figure["title"].startswith("Warnings of "):
                 continue  # its title does not name the member, so it stays in the job's part of the report
-            elif figure["title"] == "Generated text":
+            if figure["title"] == "Generated text":
                 texts.append(result)
             elif figure["title"] == "Rows" and figure["kind"] == "bars":
                 title = f"Rows of {job['name']}"
@@ -91,6 +92,13 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
         tables = [one for one in tables if one["title"] in kept or not one["job"].startswith(_SCORECARD_JOBS)]
     tables.sort(key=lambda figure: [not figure["title"].startswith(title) for title in _SCORES])
     return losses + tables + texts
+
+
+def _find_loss(job: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return the plot of a complete pretraining's loss, or the one that the job has stored; or none."""
+    curves = training_curves(job) if job.get("state") == "complete" else []
+    figures = [*(each for each in curves if each["y_label"] == PRETRAINING_LOSS_UNIT), *job["figures"]]
+    return [each for each in figures if each["title"] == "Loss" and each.get("x_label") == "step"][:1]
 
 
 def _row_notes(figure: Mapping[str, Any]) -> dict[str, Any]:

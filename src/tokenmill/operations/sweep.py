@@ -4,12 +4,14 @@ They are read from the job folders whenever they are shown. So they wait for no 
 ranks the same jobs.
 """
 
+import logging
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.errors import TokenmillError
 from tokenmill.executors.gangs.logged_steps import read_logged_steps
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.sweep import Sweep, SweptJob, recorded_sweep
@@ -26,6 +28,7 @@ _MAX_CURVES = 8
 _MAX_NAMES = 30
 _MAX_RISE = 1.5
 """A curve of a loss ends where it exceeds this multiple of the highest first point, or the rest look flat."""
+_log = logging.getLogger("tokenmill")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,8 +40,8 @@ class _Copy:
     state: str
     numbers: Mapping[str, float] = field(default_factory=dict)
     """The last value of each metric."""
-    records: Sequence[Mapping[str, Any]] = ()
-    """The logged steps of a training."""
+    lines: Mapping[str, list[list[float]]] = field(default_factory=dict)
+    """The points of the metrics that may be plotted, once a training has ended."""
 
 
 def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] | None:
@@ -104,15 +107,30 @@ def _read_groups(run_url: str, sweep: Sweep, states: Mapping[str, str]) -> dict[
     folders = folders_of(run_url)
     groups: dict[str, list[_Copy]] = {}
     for name, job in sweep.jobs.items():
-        groups.setdefault(job.origin, []).append(_read_copy(name, job, states[name], folders[name]))
+        copy = _read_copy(name, job, states[name], folders[name])
+        if copy.state in ("complete", "diverged", "failed"):
+            metrics = [sweep.metric.split(":", 1)[-1], *_DEFAULT_METRICS]
+            copy = replace(copy, lines=_read_lines(folders[name], metrics))
+        groups.setdefault(job.origin, []).append(copy)
     return groups
+
+
+def _read_lines(folder: JobFolder, metrics: Sequence[str]) -> dict[str, list[list[float]]]:
+    from tokenmill.operations.curves.figures import line_points  # both import numpy
+    from tokenmill.operations.curves.reading import CurveReader
+
+    try:
+        curves = CurveReader(folder).poll()
+    except TokenmillError as error:  # the table needs no curves
+        _log.warning("the plot of the sweep lacks a member, since %s: %s", error.what, error.where)
+        return {}
+    return {metric: line_points(curves, metric) for metric in metrics}
 
 
 def _read_copy(name: str, job: SweptJob, state: str, folder: JobFolder) -> _Copy:
     """Read the counters, the scores in the port ``results`` and the last values in the port ``metrics``."""
-    records = read_logged_steps(folder)
     if (manifest := folder.manifest()) is None:
-        return _Copy(name=name, job=job, state=state, records=records)
+        return _Copy(name=name, job=job, state=state)
     urls = {output["name"]: folder.at(output["path"]) for output in manifest["outputs"]}
     urls = {key: url for key, url in urls.items() if key.startswith("results/")}
     urls = {key: url for key, url in urls.items() if storage.exists(url)}  # a port may be released
@@ -120,12 +138,13 @@ def _read_copy(name: str, job: SweptJob, state: str, folder: JobFolder) -> _Copy
     # A job that evaluates several checkpoints has a file for each step, and the last one counts.
     if results := sorted(key for key in urls if key.endswith(".json")):
         numbers |= _read_scores(urls[results[-1]])
+    records = read_logged_steps(folder)
     for record in records:
         numbers |= {key: value for key, value in record.items() if _is_finite(value)}
     # A training whose guard skips any number of steps is complete, but its earlier values mean nothing.
     if records and _ends_without_numbers(records[-1]):
-        return _Copy(name=name, job=job, state="diverged", records=records)
-    return _Copy(name=name, job=job, state=state, numbers=numbers, records=records)
+        return _Copy(name=name, job=job, state="diverged")
+    return _Copy(name=name, job=job, state=state, numbers=numbers)
 
 
 def _ends_without_numbers(last: Mapping[str, Any]) -> bool:
@@ -200,7 +219,7 @@ def _short_keys(keys: Sequence[str]) -> list[str]:
 
 def _add_curves(report: Report, copies: Sequence[_Copy], metric: str) -> None:
     """Plot the metric of the copies of a training over steps; their loss if the metric has no curve."""
-    has_curve = any(len(_points(copy, metric)) > 1 for copy in copies)
+    has_curve = any(len(copy.lines.get(metric, [])) > 1 for copy in copies)
     name = metric if has_curve else "loss"
     lines = {label: points for label, points in (_curve(copy, name) for copy in copies) if points}
     if not lines:
@@ -210,18 +229,18 @@ def _add_curves(report: Report, copies: Sequence[_Copy], metric: str) -> None:
         title += f": {_MAX_CURVES} of {len(lines)}"
         lines = dict(list(lines.items())[:_MAX_CURVES])
     if name.endswith("loss"):
-        first_losses = [points[0][1] for copy in copies if (points := _points(copy, "loss"))]
+        first_losses = [points[0][1] for copy in copies if (points := copy.lines.get("loss", []))]
         lines = _cut_rising(lines, _MAX_RISE * max(first_losses, default=math.inf))
     report.series(title, x_label="step", y_label=name, lines=lines)
 
 
 def _curve(copy: _Copy, name: str) -> tuple[str, list[list[float]]]:
     """Return the label and the points of a copy's line."""
-    points = _points(copy, name)
+    points = copy.lines.get(name, [])
     if copy.state != "diverged":
         return copy.name, points
     if not points and name == "heldout_loss":  # it has diverged before the first evaluation
-        return f"{copy.name} (diverged; its training loss)", _points(copy, "loss")
+        return f"{copy.name} (diverged; its training loss)", copy.lines.get("loss", [])
     return f"{copy.name} (diverged)", points
 
 
@@ -233,12 +252,6 @@ def _cut_rising(lines: Mapping[str, list[list[float]]], limit: float) -> dict[st
         highest = max(value for _, value in points)
         cut[label if len(kept) == len(points) else f"{label} (off the plot, up to {highest:.3g})"] = kept
     return cut
-
-
-def _points(copy: _Copy, name: str) -> list[list[float]]:
-    # A last held-out loss on a larger sample is also measured on the usual one, which the curve stays on.
-    values = ((each.get("step"), each.get(f"usual_{name}", each.get(name))) for each in copy.records)
-    return [[step, value] for step, value in values if step is not None and _is_finite(value)]
 
 
 def _describe_missing(metric: str, known: set[str]) -> str:

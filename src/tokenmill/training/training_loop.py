@@ -42,10 +42,7 @@ from tokenmill.training.hook import Hook, HookRunner
 from tokenmill.training.job_outputs import publish_outputs
 from tokenmill.training.learner import StepResult, build_learner
 from tokenmill.training.monitoring.heldout import HeldoutComparison, heldout_note
-from tokenmill.training.monitoring.metrics import (
-    TimeLeft,
-    add_to_report,
-)
+from tokenmill.training.monitoring.metrics import TimeLeft
 from tokenmill.training.monitoring.profiler import StepProfiler
 from tokenmill.training.monitoring.records import measure_heldout, step_fields
 from tokenmill.training.monitoring.status import inherit_curves
@@ -190,6 +187,9 @@ class _TrainingLoop:
         self._tracked.log_records(self._hook.earlier_records(step))
         self._learner.start(self._task, has_new_tokens=self._data.has_new_tokens)
         self._comparison.measure_before(step)
+        if self._comparison.first[:1] == [step]:
+            point = {"consumed_tokens": self._batches.consumed_tokens(step)}
+            self._watch.status.add_point(step, {**point, "heldout_loss": self._comparison.first[1]})
         self._run_hook(step)
         keeping = keeping_diverged_steps(self._task, lambda: self._checkpointer.metrics)
         with keeping, collecting_together(self._world.device) as collect:
@@ -457,7 +457,6 @@ class _TrainingLoop:
 
     def _publish_outputs(self) -> None:
         publish_outputs(self._config, self._task, self._checkpointer.metrics)
-        add_to_report(self._task.report, self._checkpointer.metrics, first_heldout=self._comparison.first)
         if note := heldout_note(self._config, self._task, self._data):
             self._task.report.note("Held-out text", note)
         self._task.counters.add("train_steps", self._config.num_steps)

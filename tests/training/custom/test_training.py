@@ -8,7 +8,7 @@ import torch
 from custom_training import config_of, plain_torch, train_with
 from lib.ranks import pool, succeeded
 from training_programs import MODEL, task_for
-from training_runs import files, metrics
+from training_runs import files, metrics, plots
 
 from tokenmill import checkpoint
 from tokenmill.errors import ConfigError, TokenmillError
@@ -161,8 +161,8 @@ def test_metrics_reach_log_report_and_trackers(tmp_path, inputs, caplog):
     assert last["Progress/weight_norm"] == pytest.approx(float(norm), rel=1e-12)
     assert last["learning_rate"] == pytest.approx(1e-3 * 0.5**0.5)
     assert f"Progress/weight_norm {norm:.4g}" in caplog.text
-    lines = {figure["title"]: figure.get("lines") for figure in task.report.figures}
-    assert lines["Progress/smooth_loss"]["Progress/smooth_loss"][-1] == [4, last["Progress/smooth_loss"]]
+    stored = torch.tensor(last["Progress/smooth_loss"], dtype=torch.float32).item()
+    assert plots(tmp_path)["Progress/smooth_loss"]["training"][-1] == [4, stored]
 
 
 @pytest.mark.slow

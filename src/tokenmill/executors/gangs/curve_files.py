@@ -27,6 +27,7 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, VersionError
+from tokenmill.executors.gangs.logged_steps import on_usual_sample
 
 __all__ = [
     "AXES",
@@ -45,9 +46,9 @@ AXES = ("step", "time", "consumed_tokens", "first_sample")
 _MAX_ROWS = 4096
 """More rows in a file would make every replacement slower, and fewer would make more files."""
 _MAX_FILE_BYTES = 1 << 28
-_SETTINGS = frozenset(
-    {"seq_len", "heldout_sequences", "usual_heldout_sequences", "heldout_examples", "peak_learning_rate"}
-)
+HELDOUT_SAMPLE = "heldout_sequences"
+"""The size of the sample behind ``heldout_loss``. It is stored like a metric, but has no curve."""
+_SETTINGS = frozenset({"seq_len", "usual_heldout_sequences", "heldout_examples", "peak_learning_rate"})
 """Numbers of a record that are options, and so have no curve."""
 
 
@@ -88,12 +89,8 @@ def _row_dtype(num_metrics: int) -> np.dtype[Any]:
 
 def rows_of_records(records: Sequence[Mapping[str, Any]], metrics: Iterable[str] = ()) -> CurveRows:
     """Return a step's row for each record, with these metrics and all others that are numbers."""
+    records = [on_usual_sample(record) for record in records]
     columns = {name: _numbers_of(records, name) for name in set().union(*records) - _SETTINGS}
-    for name in [name for name in columns if name.startswith("usual_heldout_loss")]:
-        # A last step is measured on a larger sample too, which would put a kink into the curve.
-        usual = columns.pop(name)
-        drawn = name.removeprefix("usual_")
-        columns[drawn] = np.where(np.isnan(usual), columns.get(drawn, np.nan), usual)
     measured = {name for name, values in columns.items() if not np.isnan(values).all()}
     names = tuple(sorted(measured.union(metrics) - set(AXES)))
     rows = np.zeros(len(records), _row_dtype(len(names)))

@@ -19,6 +19,24 @@ __all__ = ["keeping_diverged_steps", "list_step_files", "read_logged_steps", "wr
 _DIVERGED = "diverged.jsonl"
 
 
+def on_usual_sample(record: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a step's record as a point of the curves.
+
+    The last step may be measured on a larger held-out sample, which would put a kink into the curve. It is
+    then measured on the usual sample too, and those values take the place of the others.
+
+    >>> on_usual_sample({"step": 9, "heldout_loss": 2.5, "usual_heldout_loss": 2.0})
+    {'step': 9, 'heldout_loss': 2.0}
+    """
+    if record.get("usual_heldout_loss") is None:
+        return record
+    point = dict(record)
+    for name in record:
+        if name.startswith("usual_heldout_"):
+            point[name.removeprefix("usual_")] = point.pop(name)
+    return point
+
+
 def write_diverged_steps(task: Task, records: Sequence[Mapping[str, Any]]) -> None:
     """Keep the records of a training that has diverged, for its curve; only rank 0 has them."""
     if task.rank:

@@ -1,6 +1,8 @@
-"""The curves of trainings, running or complete, for ``report.html`` and ``tokenmill ui``.
+"""The curves of trainings, running or complete, for ``report.html``, ``tokenmill ui`` and ``Run.plot``.
 
-job folder ──reading──> Curves ──downsampling──> points of a chart ──figures──> plots of the report
+job folder ──reading──> Curves ──downsampling──> points of a chart ──figures──> plots
+
+Trainers write only rows. ``labels`` has the titles and units.
 """
 
 __all__: list[str] = []

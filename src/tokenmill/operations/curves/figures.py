@@ -1,4 +1,4 @@
-"""The charts of a training: their titles and order, and their figures for the report."""
+"""The charts of a training: their order, their points, and their figures for the report."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -8,23 +8,17 @@ import numpy as np
 
 from tokenmill.operations.curves.downsampling import choose_points
 from tokenmill.operations.curves.history import Curves
+from tokenmill.operations.curves.labels import (
+    HELDOUT_PREFIX,
+    LABELS,
+    PRETRAINING_LOSS_UNIT,
+    base_metric,
+    find_title,
+)
 from tokenmill.telemetry import Report
 
 __all__ = ["Chart", "choose_charts", "figures_so_far"]
 
-_MAIN_TITLES = {
-    "reward": "Reward",
-    "heldout_reward": "Held-out reward",
-    "loss": "Loss",
-    "heldout_loss": "Held-out loss",
-    "accuracy": "Preference accuracy",
-    "margin": "Reward margin",
-    "kl": "KL to the reference",
-    "learning_rate": "Learning rate",
-    "gradient_norm": "Gradient norm",
-    "tokens_per_second": "Tokens per second",
-    "mfu": "MFU",
-}
 _NUM_REPORT_BUCKETS = 200
 
 
@@ -46,38 +40,51 @@ def choose_charts(metrics: Sequence[str]) -> list[Chart]:
     >>> [chart.title for chart in choose_charts(["num_valid", "mfu", "heldout_loss/code", "loss"])]
     ['Loss', 'Held-out loss: code', 'MFU', 'num_valid']
     """
-    order = list(_MAIN_TITLES)
-    charts = []
-    for metric in metrics:
-        group, slash, name = metric.partition("/")
-        if group in _MAIN_TITLES:
-            title = f"{_MAIN_TITLES[group]}: {name}" if slash else _MAIN_TITLES[group]
-            charts.append(((order.index(group), metric), Chart(metric, title, is_main=True)))
-        else:
-            place = len(order) if slash else len(order) + 1
-            charts.append(((place, metric), Chart(metric, metric, is_main=bool(slash))))
-    return [chart for _, chart in sorted(charts, key=lambda pair: pair[0])]
+    return [
+        Chart(metric, find_title(metric), is_main=base_metric(metric) in LABELS or "/" in metric)
+        for metric in sorted(metrics, key=_rank)
+    ]
+
+
+def _rank(metric: str) -> tuple[int, bool, str]:
+    base = base_metric(metric)
+    if base in LABELS:
+        return list(LABELS).index(base), metric.startswith(HELDOUT_PREFIX), metric
+    return len(LABELS), "/" not in metric, metric
+
+
+def find_unit(curves: Curves, metric: str) -> str:
+    """Return the label of a metric's y axis."""
+    base = base_metric(metric)
+    if base == "loss" and np.isfinite(curves.column("consumed_tokens")).any():  # an alignment counts none
+        return PRETRAINING_LOSS_UNIT
+    if base in LABELS:
+        return LABELS[base].unit
+    return metric.rpartition("/")[2].replace("_", " ")
 
 
 def figures_so_far(curves: Curves) -> list[dict[str, Any]]:
     """Return the main charts as figures of a report, with each held-out curve beside the training's."""
     report = Report()
     for chart in choose_charts(curves.metrics):
-        if not chart.is_main or chart.metric.startswith("heldout_"):
+        is_heldout = chart.metric.startswith(HELDOUT_PREFIX)
+        if not chart.is_main or (is_heldout and base_metric(chart.metric) in curves.metrics):
             continue
-        lines = {"training": _points(curves, chart.metric)}
+        lines = {"held out" if is_heldout else "training": line_points(curves, chart.metric)}
         for metric in curves.metrics:
             group, _, name = metric.partition("/")
-            if group == f"heldout_{chart.metric}":
-                lines[f"held out: {name}" if name else "held out"] = _points(curves, metric)
+            if group == HELDOUT_PREFIX + chart.metric:
+                lines[f"held out: {name}" if name else "held out"] = line_points(curves, metric)
         if drawn := {label: line for label, line in lines.items() if line}:
-            report.series(chart.title, x_label="step", y_label=chart.metric.replace("_", " "), lines=drawn)
+            report.series(chart.title, x_label="step", y_label=find_unit(curves, chart.metric), lines=drawn)
     return report.figures
 
 
-def _points(curves: Curves, metric: str) -> list[list[float]]:
+def line_points(curves: Curves, metric: str) -> list[list[float]]:
+    """Return step and value of a metric's finite measurements; of many, those that keep the line's shape."""
     values = curves.column(metric)
     finite = np.flatnonzero(np.isfinite(values))
     chosen = finite[choose_points(values[finite], _NUM_REPORT_BUCKETS)]
-    pairs = zip(curves.column("step")[chosen], values[chosen], strict=True)
-    return [[int(step), float(value)] for step, value in pairs]
+    # An attempt that starts where the last one did repeats the measurements before its first step.
+    by_step = dict(zip(curves.column("step")[chosen], values[chosen], strict=True))
+    return [[int(step), float(value)] for step, value in by_step.items()]

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from tokenmill.executors.gangs.curve_files import CurveRows, RowKind
+from tokenmill.executors.gangs.curve_files import HELDOUT_SAMPLE, CurveRows, RowKind
 
 __all__ = ["CurveMark", "Curves"]
 
@@ -36,7 +36,7 @@ class Curves:
 
     def __init__(self, parts: Sequence[CurveRows]) -> None:
         self._parts = list(parts)
-        self.metrics = sorted({name for part in parts for name in part.metrics})
+        self.metrics = sorted({name for part in parts for name in part.metrics} - {HELDOUT_SAMPLE})
         self._kinds = np.concatenate([np.zeros(0, np.int32), *(part.rows["kind"] for part in parts)])
         self.num_rows = len(self._kinds)
         steps = self._all_rows("step")
@@ -51,7 +51,20 @@ class Curves:
         The scores of an evaluation during the training are a second row of their step.
         """
         values: NDArray[Any] = self._all_rows(name)[self._is_kept_step]
+        if name == "heldout_loss":
+            values[self.on_other_samples()] = np.nan
         return values
+
+    def on_other_samples(self) -> NDArray[np.intp]:
+        """Return the indices of the held-out losses that are left out, as their sample is not the latest one.
+
+        Losses on different samples differ by more than late steps do, which would look like overfitting.
+        A single point displaces no curve: an earlier release measured its last step only on a larger sample.
+        """
+        sizes = self.column(HELDOUT_SAMPLE)
+        known = np.flatnonzero(np.isfinite(sizes))
+        others: NDArray[np.intp] = known[sizes[known] != sizes[known[-1:]]]
+        return others if len(known) - len(others) > 1 else others[:0]
 
     def spikes(self, name: str) -> NDArray[Any]:
         """Return an axis or a metric at each step that has caused a rollback, and so does not count."""

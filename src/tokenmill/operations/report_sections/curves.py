@@ -16,11 +16,14 @@ _MAX_NAMED_STEPS = 8
 _NOTES = {"not finite": "The loss was not finite at", "restart": "The training was restarted after"}
 
 
-def collect_curves(folder: JobFolder, *, is_complete: bool) -> dict[str, Any]:
-    """Return ``curves``, the figures of every step so far, and ``curve_notes``, what these cannot show."""
+def collect_curves(folder: JobFolder, *, is_complete: bool, has_plots: bool = True) -> dict[str, Any]:
+    """Return ``curves``, the figures of every step so far, and ``curve_notes``, what these cannot show.
+
+    A complete job that ``has_plots`` of its own and no curve files gets neither: they would add nothing.
+    """
     reader = CurveReader(folder)
     try:
-        if is_complete and not list_curve_files(folder.url):  # its own figures have all that was logged
+        if is_complete and has_plots and not list_curve_files(folder.url):
             return {}
         curves = reader.poll()
     except TokenmillError as error:
@@ -42,4 +45,9 @@ def _describe_marks(curves: Curves) -> list[str]:
             earlier = ", and earlier ones" if len(steps) > _MAX_NAMED_STEPS else ""
             noun = "steps" if len(steps) > 1 else "step"
             notes.append(f"{beginning} {noun} {', '.join(steps[-_MAX_NAMED_STEPS:])}{earlier}.")
+    if len(others := curves.on_other_samples()):
+        step = curves.column("step")[others[-1]]
+        notes.append(
+            f"Held-out losses on a sample of another size are left out, the last at step {step:.0f}."
+        )
     return notes

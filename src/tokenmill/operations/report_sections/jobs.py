@@ -6,12 +6,11 @@ from typing import Any
 
 from tokenmill.html import units
 from tokenmill.html.page import details, figure_grid, table
+from tokenmill.operations.curves.stored import is_curve, other_curves, training_curves
 from tokenmill.operations.report_sections.parts import (
     fact_list,
-    is_curve,
     pill,
     preformatted,
-    training_curves,
 )
 from tokenmill.storage import dump_json
 
@@ -45,16 +44,11 @@ def job_html(job: Mapping[str, Any], reported: float) -> str:
 
 def _choose_figures(job: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Return the figures of a job that are not among the results."""
-    curves = training_curves(job)
-    drawn = {figure["title"] for figure in curves}
-    if "Tokens per second" in drawn:
-        drawn.add("Training speed")  # the trainer's title of the same plot
-    others = [
-        figure
-        for figure in job["figures"]
-        if (figure["title"] not in drawn if is_curve(job, figure) else not job["is_last"])
-    ]
-    return [*curves, *others] if job.get("is_swept") else others
+    figures = training_curves(job) if job.get("is_swept") else []
+    figures += other_curves(job)
+    if not job["is_last"]:
+        figures += [figure for figure in job["figures"] if not is_curve(job, figure)]
+    return figures
 
 
 def _counters(counters: Mapping[str, float]) -> str:

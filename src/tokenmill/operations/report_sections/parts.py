@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping, Sequence
 from html import escape
-from typing import Any
 
 from tokenmill.html import units
 
@@ -18,27 +17,6 @@ def tiles(figures: Sequence[tuple[str, str]]) -> str:
         f"<div><b>{escape(value)}</b><span>{escape(label)}</span></div>" for value, label in figures
     )
     return f'<div class="tiles">{cells}</div>' if cells else ""
-
-
-def is_curve(job: Mapping[str, Any], figure: Mapping[str, Any]) -> bool:
-    """Return whether a figure of a job plots something over the steps of a training."""
-    is_training = job.get("training") or job.get("layout") == "gang"
-    return bool(is_training and figure["kind"] == "series" and figure["x_label"] == "step")
-
-
-def training_curves(job: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """Return the plots of a training, from every step if these were recorded.
-
-    The job's own plots have only logged steps, or means, in which a spike is lost. They still give the units
-    and the held-out lines, which may begin before the first step.
-    """
-    own = {figure["title"]: figure for figure in job["figures"] if is_curve(job, figure)}
-    figures: list[Mapping[str, Any]] = []
-    for figure in job.get("curves", ()):
-        same = own.get(figure["title"], figure)
-        heldout = {label: line for label, line in same["lines"].items() if label.startswith("held out")}
-        figures.append({**figure, "y_label": same["y_label"], "lines": figure["lines"] | heldout})
-    return figures or list(own.values())
 
 
 def fact_list(facts: Mapping[str, str]) -> str:

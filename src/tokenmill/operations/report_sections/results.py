@@ -6,8 +6,9 @@ from typing import Any
 
 from tokenmill.html import units
 from tokenmill.html.page import figure_grid, page_section
+from tokenmill.operations.curves.stored import is_curve, training_curves
 from tokenmill.operations.report_sections.consent import consent_figures
-from tokenmill.operations.report_sections.parts import is_curve, tiles, training_curves
+from tokenmill.operations.report_sections.parts import tiles
 from tokenmill.operations.results import results_of
 from tokenmill.operations.training_labels import progress_label
 

@@ -5,7 +5,7 @@ import resource
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any
 
@@ -14,13 +14,11 @@ import torch
 from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.telemetry import Report
 from tokenmill.training.planning.calibration import describe_gpu
 
 __all__ = [
     "StepClock",
     "TimeLeft",
-    "add_to_report",
     "finite",
     "format_log_line",
     "model_flops_utilization",
@@ -138,12 +136,12 @@ def format_log_line(record: Mapping[str, Any], num_steps: int) -> str:
         f"  per rank {record['tokens_per_second_per_rank']:.0f}"
         f"  MFU {_format(record['mfu'], '.1%')}"
         f"  memory {record['peak_memory_bytes'] / 1e9:.2f} GB"
-    ) + "".join(f"  {key} {_format(record[key], '.4g')}" for key in _custom_keys([record]))
+    ) + "".join(f"  {key} {_format(record[key], '.4g')}" for key in _custom_keys(record))
 
 
-def _custom_keys(records: Sequence[Mapping[str, Any]]) -> list[str]:
+def _custom_keys(record: Mapping[str, Any]) -> list[str]:
     """Return the keys of named held-out sets, custom losses and callbacks, which alone have a slash."""
-    return sorted({key for record in records for key in record if "/" in key})
+    return sorted(key for key in record if "/" in key)
 
 
 def _format(value: float | str | None, form: str) -> str:
@@ -159,44 +157,3 @@ def finite(value: float) -> float | None:
     (1.5, None)
     """
     return value if math.isfinite(value) else None
-
-
-def _heldout_curve(records: Sequence[Mapping[str, Any]]) -> list[list[float]]:
-    """Return step and held-out loss of the measurements that were made on one sample, the latest usual one.
-
-    Losses on different samples differ by more than late steps do, which would look like overfitting.
-    """
-    points = []
-    for record in records:
-        prefix = "usual_heldout" if "usual_heldout_loss" in record else "heldout"
-        if (loss := record.get(f"{prefix}_loss")) is not None:
-            points.append((record.get(f"{prefix}_sequences"), [record["step"], loss]))
-    return [point for num_sequences, point in points if num_sequences == points[-1][0]]
-
-
-def add_to_report(
-    report: Report, records: Sequence[Mapping[str, Any]], *, first_heldout: Sequence[float] = ()
-) -> None:
-    """Plot loss, held-out loss, learning rate, gradient norm, throughput and custom metrics over steps.
-
-    ``first_heldout`` is the step and the held-out loss before the training, if that was measured.
-    """
-
-    def points(key: str) -> list[list[float]]:
-        return [[record["step"], record[key]] for record in records if record.get(key) is not None]
-
-    heldout = _heldout_curve(records)
-    if first_heldout and heldout and first_heldout[0] < heldout[0][0]:
-        heldout.insert(0, list(first_heldout))
-    lines = {"training": points("loss"), "held out": heldout}
-    drawn = {label: line for label, line in lines.items() if line}
-    report.series("Loss", x_label="step", y_label="nats per token", lines=drawn)
-    for title, label, key in (
-        ("Learning rate", "learning rate", "learning_rate"),
-        ("Gradient norm", "norm before clipping", "gradient_norm"),
-        ("Training speed", "tokens per second", "tokens_per_second"),
-    ):
-        report.series(title, x_label="step", y_label=label, lines={label: points(key)})
-    for key in _custom_keys(records):
-        if line := points(key):
-            report.series(key, x_label="step", y_label=key.partition("/")[2], lines={key: line})

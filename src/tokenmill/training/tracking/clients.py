@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from tokenmill import storage
+from tokenmill.executors.gangs.logged_steps import on_usual_sample
 from tokenmill.executors.quota.removal import Remover
 from tokenmill.telemetry import Number
 from tokenmill.training.tracking.target import TrackerTarget
@@ -45,10 +46,10 @@ class TrackedStep:
             for name, value in record.items()
             if name != "step" and isinstance(value, int | float) and math.isfinite(value)
         }
-        if {"heldout_loss", "usual_heldout_loss"} <= numbers.keys():  # the curve stays on one sample
-            numbers["last_heldout_loss"] = numbers["heldout_loss"]
-            numbers["heldout_loss"] = numbers.pop("usual_heldout_loss")
-        return numbers
+        point = dict(on_usual_sample(numbers))
+        if point != numbers and "heldout_loss" in numbers:
+            point["last_heldout_loss"] = numbers["heldout_loss"]
+        return point
 
     @property
     def samples(self) -> list[Mapping[str, Any]]:

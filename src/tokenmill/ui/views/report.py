@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from tokenmill.html import units
+from tokenmill.operations.report import add_curves
 from tokenmill.operations.report_sections.data import data_html
 from tokenmill.operations.report_sections.results import results_html
 from tokenmill.operations.report_sections.scheduler import scheduler_html
@@ -16,7 +17,15 @@ __all__: list[str] = []
 
 def render_results(run: OpenRun, query: Query) -> list[Html]:
     """Return what the run has made: tables and generated texts."""
-    return _render(run, "results", lambda report: results_html(report, with_curves=False))
+    return _render(run, "results", _draw_results)
+
+
+def _draw_results(report: Mapping[str, Any]) -> str:
+    # The charts have a view of their own, but a key figure is the end of the last held-out curve.
+    trainings = [job for job in report["jobs"] if job["training"] and not job["is_swept"]]
+    wanted = [job["name"] for job in trainings[-1:] if job["state"] == "complete"]
+    jobs = [add_curves(job) if job["name"] in wanted else job for job in report["jobs"]]
+    return results_html({**report, "jobs": jobs}, with_curves=False)
 
 
 def render_data(run: OpenRun, query: Query) -> list[Html]:

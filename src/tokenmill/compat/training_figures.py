@@ -1,0 +1,54 @@
+"""The plots that trainers stored with their results.
+
+Deprecated: use ``tokenmill.operations.curves.figures.figures_so_far``.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from tokenmill.executors.gangs.logged_steps import on_usual_sample
+from tokenmill.operations.curves.labels import METHOD_LABELS
+from tokenmill.telemetry import Report
+
+__all__ = ["PLOTS", "add_to_report"]
+
+PLOTS = {metric: label.stored_title or label.title for metric, label in METHOD_LABELS.items()}
+"""Metric of an alignment -> title."""
+
+
+def _heldout_curve(records: Sequence[Mapping[str, Any]]) -> list[list[float]]:
+    """Return step and held-out loss of the measurements that were made on the latest usual sample."""
+    measured = [each for each in map(on_usual_sample, records) if each.get("heldout_loss") is not None]
+    return [
+        [each["step"], each["heldout_loss"]]
+        for each in measured
+        if each.get("heldout_sequences") == measured[-1].get("heldout_sequences")
+    ]
+
+
+def add_to_report(
+    report: Report, records: Sequence[Mapping[str, Any]], *, first_heldout: Sequence[float] = ()
+) -> None:
+    """Plot loss, held-out loss, learning rate, gradient norm, throughput and custom metrics over steps.
+
+    ``first_heldout`` is the step and the held-out loss before the training, if that was measured.
+    """
+
+    def points(key: str) -> list[list[float]]:
+        return [[record["step"], record[key]] for record in records if record.get(key) is not None]
+
+    heldout = _heldout_curve(records)
+    if first_heldout and heldout and first_heldout[0] < heldout[0][0]:
+        heldout.insert(0, list(first_heldout))
+    lines = {"training": points("loss"), "held out": heldout}
+    drawn = {label: line for label, line in lines.items() if line}
+    report.series("Loss", x_label="step", y_label="nats per token", lines=drawn)
+    for title, label, key in (
+        ("Learning rate", "learning rate", "learning_rate"),
+        ("Gradient norm", "norm before clipping", "gradient_norm"),
+        ("Training speed", "tokens per second", "tokens_per_second"),
+    ):
+        report.series(title, x_label="step", y_label=label, lines={label: points(key)})
+    for key in sorted({key for record in records for key in record if "/" in key}):
+        if line := points(key):
+            report.series(key, x_label="step", y_label=key.partition("/")[2], lines={key: line})

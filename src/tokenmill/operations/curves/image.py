@@ -1,0 +1,64 @@
+"""The curves of several trainings in one SVG image."""
+
+import logging
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from tokenmill.errors import InputError
+from tokenmill.executors.gangs.curve_files import AXES
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.html.svg import plot_file
+from tokenmill.operations.curves.figures import find_unit, line_points
+from tokenmill.operations.curves.history import Curves
+from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.values import unknown
+
+__all__: list[str] = []
+
+_LOSSES = ("loss", "heldout_loss")
+_log = logging.getLogger("tokenmill")
+
+
+def draw_metrics(folders: Mapping[str, JobFolder], metrics: Sequence[str], run_url: str, job: str) -> str:
+    """Return an SVG document with a line for each job and metric; without metrics, for each loss.
+
+    ``run_url`` and ``job``, which is empty if the user has named none, serve the messages.
+
+    Raises:
+        ConfigError: no job has one of the metrics.
+        InputError: nothing is logged yet.
+    """
+    trainings = {name: _read_curves(folder) for name, folder in folders.items()}
+    known = {name for curves in trainings.values() for name in _list_measured(curves)}
+    if not known:
+        raise InputError(
+            "no metrics are logged yet",
+            where=f"{run_url}, job {job}" if job else run_url,
+            expected="a training that has made a step",
+            fix=f"tokenmill status {run_url}",
+        )
+    names = metrics or [name for name in _LOSSES if name in known] or _LOSSES[:1]
+    lines = {}
+    units = []
+    for name in names:
+        if name not in known:
+            raise unknown("metric", str(name), sorted(known), run_url)
+        for training, curves in trainings.items():
+            if points := line_points(curves, name):
+                lines[f"{training}: {name}"] = points
+                units.append(find_unit(curves, name))
+    return plot_file("step", ", ".join(dict.fromkeys(units)), lines)
+
+
+def _read_curves(folder: JobFolder) -> Curves:
+    reader = CurveReader(folder)
+    curves = reader.poll()
+    for problem in reader.problems.values():
+        _log.warning("%s", problem)
+    return curves
+
+
+def _list_measured(curves: Curves) -> list[str]:
+    """Return the axes and metrics that have a finite value."""
+    return [name for name in (*AXES, *curves.metrics) if np.isfinite(curves.column(name)).any()]

@@ -1,0 +1,97 @@
+"""The title and the unit of each metric that is plotted by default, in the order of the plots."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+__all__: list[str] = []
+
+HELDOUT_PREFIX = "heldout_"
+PRETRAINING_LOSS_UNIT = "nats per token"
+"""The unit of an alignment's loss depends on its method."""
+
+
+@dataclass(frozen=True)
+class MetricLabel:
+    """The words on the plot of a metric."""
+
+    title: str
+    unit: str
+    """The label of the y axis."""
+    stored_title: str = ""
+    """The title under which the trainers of earlier releases stored a figure, if it was another one."""
+
+
+METHOD_LABELS: Mapping[str, MetricLabel] = {
+    "reward": MetricLabel("Reward", "reward"),
+    "loss": MetricLabel("Loss", "loss", "Loss of the method"),
+    "accuracy": MetricLabel("Preference accuracy", "accuracy", "Share of preferences in the right order"),
+    "margin": MetricLabel("Reward margin", "margin", "Reward of chosen less that of rejected"),
+    "kl": MetricLabel("KL to the reference", "nats per answer", "KL to the reference, nats an answer"),
+    "entropy": MetricLabel("Entropy", "nats per token", "Entropy, nats a token"),
+    "length": MetricLabel("Answer length", "tokens", "Tokens of an answer"),
+    "tool_calls": MetricLabel("Tool calls", "calls per answer", "Tool calls of an answer"),
+    "sampling_rounds": MetricLabel(
+        "Dynamic sampling", "batches per step", "Batches that dynamic sampling drew"
+    ),
+    "clipped": MetricLabel("Clipped tokens", "share of tokens", "Share of clipped tokens"),
+    "sampler_mismatch": MetricLabel(
+        "Mismatch of sampler and trainer",
+        "nats per token",
+        "Difference between the log-probabilities of sampler and trainer, nats a token",
+    ),
+    "capped_weights": MetricLabel(
+        "Truncated importance weights",
+        "share of tokens",
+        "Share of tokens whose importance weight is truncated",
+    ),
+    "value_loss": MetricLabel("Loss of the value model", "value loss"),
+}
+"""The metrics that show what a model learns. Each may be measured on held-out data too."""
+LABELS: Mapping[str, MetricLabel] = {
+    **METHOD_LABELS,
+    "learning_rate": MetricLabel("Learning rate", "learning rate"),
+    "gradient_norm": MetricLabel("Gradient norm", "norm before clipping"),
+    "tokens_per_second": MetricLabel("Tokens per second", "tokens per second", "Training speed"),
+    "mfu": MetricLabel("MFU", "share of the peak FLOP/s"),
+}
+
+
+def base_metric(metric: str) -> str:
+    """Return the metric of which this one is a variant.
+
+    >>> base_metric("heldout_loss/code")
+    'loss'
+    """
+    return metric.partition("/")[0].removeprefix(HELDOUT_PREFIX)
+
+
+def find_title(metric: str) -> str:
+    """Return the title of a metric's chart; that of a user's own metric is its name.
+
+    >>> find_title("heldout_loss/code"), find_title("heldout_kl")
+    ('Held-out loss: code', 'Held-out KL to the reference')
+    """
+    label = LABELS.get(base_metric(metric))
+    if label is None:
+        return metric
+    title = label.title
+    if metric.startswith(HELDOUT_PREFIX):
+        is_acronym = title[:2].isupper()
+        title = f"Held-out {title if is_acronym else title.lower()}"
+    name = metric.partition("/")[2]
+    return f"{title}: {name}" if name else title
+
+
+def current_title(stored_title: str) -> str:
+    """Return the title of the report's plot that shows what a stored figure does.
+
+    >>> current_title("Training speed"), current_title("heldout_loss/code"), current_title("loss/z")
+    ('Tokens per second', 'Loss', 'Loss: z')
+    """
+    for label in LABELS.values():
+        if label.stored_title and label.stored_title == stored_title:
+            return label.title
+    # Any other figure of a trainer had the name of its metric as its title.
+    if stored_title.startswith(HELDOUT_PREFIX):
+        return find_title(base_metric(stored_title))
+    return find_title(stored_title)

@@ -1,0 +1,91 @@
+"""The report, the ui and ``Run.plot`` draw the same points, and a metric has one plot, also in old runs."""
+
+import re
+
+import ledgers
+import pytest
+
+from tokenmill.api import runs
+from tokenmill.compat.training_figures import PLOTS, add_to_report
+from tokenmill.executors.gangs.curve_files import CurveWriter, RowKind
+from tokenmill.operations.curves import image
+from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.operations.report import add_curves, collect
+from tokenmill.operations.report_page import html_page
+from tokenmill.operations.results import results_of
+from tokenmill.telemetry import Report
+from tokenmill.ui.series import SeriesOptions, build_series
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return ledgers.make_run(tmp_path, {"train": 1}, {})["train"]
+
+
+def report_of(folder, records, stored=()):
+    """The report of a complete training with these rows and stored figures."""
+    if records:
+        writer = CurveWriter(folder.url, "a", 0)
+        for record in records:
+            writer.add(RowKind.STEP, record["step"], record)
+        writer.write()
+    report = collect(folder.run_url)
+    job = report["jobs"][0] | {"layout": "gang", "state": "complete", "figures": list(stored)}
+    return report | {"jobs": [add_curves(job)]}
+
+
+def titles(report):
+    return re.findall(r'<figure class="series"><figcaption>(.*?)<', html_page(report))
+
+
+def test_all_readers_draw_a_spike_and_stay_on_the_usual_sample(folder, monkeypatch):
+    last = {"heldout_loss": 7, "heldout_sequences": 64, "usual_heldout_loss": 2, "usual_heldout_sequences": 8}
+    records = [
+        {"step": 1, "loss": 4, "heldout_loss": 9, "heldout_sequences": 2, "consumed_tokens": 16},
+        {"step": 2, "loss": 50},
+        {"step": 3, "loss": 3, "heldout_loss": 3, "heldout_sequences": 8},
+        {"step": 4, "loss": 2, **last},
+    ]
+    expected = [[[1, 4], [2, 50], [3, 3], [4, 2]], [[3, 3], [4, 2]]]
+    report = report_of(folder, records)
+    [loss] = results_of(report)
+    assert (loss["y_label"], list(loss["lines"].values())) == ("nats per token", expected)
+    assert "another size are left out, the last at step 1." in html_page(report)
+
+    monkeypatch.setattr(image, "plot_file", lambda x_label, y_label, lines: (y_label, list(lines.values())))
+    assert runs.open_run(folder.run_url).plot().svg == ("nats per token", expected)
+
+    options = SeriesOptions(
+        axis="step", start=0, end=9, smoothing=0, is_log_x=False, has_all_metrics=True, num_buckets=100
+    )
+    lines = build_series(CurveReader(folder).poll(), options, ())["lines"].values()
+    assert [list(map(list, zip(line["x"], line["y"], strict=True))) for line in lines] == expected
+
+
+def test_a_last_loss_on_a_larger_sample_alone_hides_no_curve(folder):
+    sizes = {1: 8, 2: 8, 3: 64}
+    report_of(folder, [{"step": step, "heldout_loss": 1, "heldout_sequences": sizes[step]} for step in sizes])
+    assert CurveReader(folder).poll().column("heldout_loss").tolist() == [1, 1, 1]
+
+
+@pytest.mark.parametrize(("has_rows", "has_figures"), [(True, False), (True, True), (False, True)])
+def test_each_metric_of_an_alignment_has_one_plot(folder, has_rows, has_figures):
+    stored = Report()
+    for metric, title in PLOTS.items():
+        stored.series(title, x_label="step", y_label=metric, lines={"training": [[1, 1]]})
+    record = {"step": 1, "heldout_margin": 1, **dict.fromkeys(PLOTS, 1)}
+    report = report_of(folder, [record] if has_rows else [], stored.figures if has_figures else [])
+    assert len(titles(report)) == len(PLOTS)
+    assert results_of(report) == []  # the terminal would print this loss as nats per token
+
+
+def test_stored_figures_of_a_pretraining_add_only_what_the_rows_lack(folder):
+    metrics = ["loss", "loss/z", "heldout_loss", "heldout_loss/code", "learning_rate", "gradient_norm"]
+    records = [dict.fromkeys(["step", "consumed_tokens", "tokens_per_second", "Mine/x", *metrics], 1)]
+    stored = Report()
+    add_to_report(stored, records, first_heldout=[0, 5])
+    stored.series("Scores", x_label="step", y_label="score", lines={"a": [[1, 1]]})
+    report = report_of(folder, records, stored.figures)
+    expected = ["Loss", "Loss: z", "Learning rate", "Gradient norm", "Tokens per second", "Mine/x", "Scores"]
+    assert titles(report) == expected
+    assert results_of(report)[0]["lines"]["held out"] == [[0, 5], [1, 1]]
