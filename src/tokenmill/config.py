@@ -3,8 +3,9 @@
     file.yaml ──load_yaml──> Values ──override("a.b=1")──> Values ──build──> a frozen dataclass
                                                                      <──plain──
 
-Configs are standard dataclasses. This module parses YAML and overrides and records the origin of each value;
-all type checking is in ``values.build``, which is re-exported here.
+Configs are standard dataclasses. This module parses YAML and records the origin of each value. It alone
+parses the text of ``--set``; all other code reads the fields of an ``Override``. All type checking is in
+``values.build``, which is re-exported here.
 
 >>> from dataclasses import dataclass
 >>> @dataclass(frozen=True, kw_only=True)
@@ -189,8 +190,102 @@ def load_yaml(url: str) -> Values:
 # Overrides
 
 
+class Override(str):
+    """A parsed ``KEY=VALUE`` or ``KEY+=MAPPING``. Make one with ``parse`` or ``from_value``.
+
+    As a string it is what ``--set`` takes for it. So messages and stored commands quote what was typed, and
+    the released functions that return overrides as strings can return these.
+
+    >>> seed = Override.parse("train.seed=1_000")
+    >>> seed.path, seed.value, seed.with_path(("jobs", "train", "config", "seed"))
+    (('train', 'seed'), 1000, 'jobs.train.config.seed=1_000')
+    >>> Override.from_value("jobs.train.config+", {"betas": (0.9, 0.95)})
+    'jobs.train.config+={"betas": [0.9, 0.95]}'
+    """
+
+    path: Path
+    value: Any
+    """A plain value. The members of a sweep share it, so it is copied into a recipe."""
+    value_text: str
+    """The value as it was typed, or as it would be."""
+    is_merge: bool
+
+    def __new__(cls, path: Path, value: Any, value_text: str, is_merge: bool) -> "Override":
+        """Join the parts; ``value_text`` must parse to ``value``."""
+        sign = "+=" if is_merge else "="
+        self = super().__new__(cls, f"{'.'.join(path)}{sign}{value_text}")
+        if path[:1] == ("inputs",) and isinstance(value, int | float):
+            value = value_text.strip()  # a folder may be called 2024, or true
+        self.path = path
+        self.value = value
+        self.value_text = value_text
+        self.is_merge = is_merge
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Keep the fields in a copy or a pickle."""
+        return type(self), (self.path, self.value, self.value_text, self.is_merge)
+
+    @classmethod
+    def parse(cls, text: str) -> "Override":
+        """Parse the text of a ``--set``; an ``Override`` is returned as it is.
+
+        Raises:
+            ConfigError: no ``=``, an empty key, or a value that is not YAML.
+        """
+        if isinstance(text, Override):
+            return text
+        key, equals, value_text = text.partition("=")
+        if not equals:
+            raise _malformed(text)
+        path = _parse_key(key, text)
+        return cls(path, parse_value(value_text, f"--set {text}"), value_text, key.endswith("+"))
+
+    @classmethod
+    def from_value(cls, key: str, value: Any, where: str = "") -> "Override":
+        """Return the override that gives a dotted key a Python value; a key that ends in ``+`` merges.
+
+        Raises:
+            ConfigError: the key is malformed, or a recipe cannot hold the value. ``where`` is their source.
+        """
+        where = where or key
+        if "=" in key:
+            raise ConfigError("a key has a value in it", where=where, expected="KEY.KEY", got=key)
+        value = _to_plain(value, where)
+        value_text = _format_plain(value)
+        return cls(_parse_key(key, f"{key}={value_text}"), value, value_text, key.endswith("+"))
+
+    @property
+    def key(self) -> str:
+        """The dotted key, without the ``+`` of a merge."""
+        return ".".join(self.path)
+
+    @property
+    def origin(self) -> str:
+        """Its name in the ``where`` of an error."""
+        return f"--set {self}"
+
+    @property
+    def option(self) -> str:
+        """The option as it is typed into a shell."""
+        return f"--set {shlex.quote(self)}"
+
+    def with_path(self, path: Path) -> "Override":
+        """Return the override that gives the same value to another key."""
+        return Override(path, self.value, self.value_text, self.is_merge)
+
+    def with_merge(self, is_merge: bool) -> "Override":
+        """Return the override that merges the same value, or that replaces the old one with it."""
+        return Override(self.path, self.value, self.value_text, is_merge)
+
+
+def parse_overrides(overrides: Iterable[str] | None) -> list[Override]:
+    """Parse those overrides that are still text; the errors are those of ``Override.parse``."""
+    return [Override.parse(each) for each in overrides or ()]
+
+
 def parse_override(text: str) -> tuple[Path, Any]:
-    """Split ``a.b.0.c=VALUE`` or ``a.b+=MAPPING``; the value is YAML, except that ``#`` starts no comment.
+    """Return the keys and the value of ``a.b.0.c=VALUE`` or ``a.b+=MAPPING``.
 
     >>> parse_override("jobs.train.config.learning_rate=1e-3")
     (('jobs', 'train', 'config', 'learning_rate'), 0.001)
@@ -200,50 +295,82 @@ def parse_override(text: str) -> tuple[Path, Any]:
     Raises:
         ConfigError: no ``=``, an empty key, or a value that is not YAML.
     """
-    key, equals, value = text.partition("=")
-    path = tuple(key.removesuffix("+").strip().split("."))
-    if not equals or not all(path) or len(path) > MAX_DEPTH:
-        raise ConfigError(
-            "not an override", where=f"--set {text}", expected="KEY.KEY=VALUE", got=text, fix="see `--help`"
-        )
-    if " #" in value and not re.match(r"\s*[\[{'\"]", value):
-        return path, value.strip()
-    try:
-        parsed = parse_yaml(f"value: {value}", f"--set {text}").mapping["value"]
-        is_name = path[0] == "inputs" and isinstance(parsed, int | float)
-        return path, value.strip() if is_name else parsed  # a folder may be called 2024, or true
-    except ConfigError:
-        if re.match(r"\s*[\[{]", value):
-            raise
-        return path, value.strip()  # a path such as `a: b.warc` is text, though not YAML
-
-
-def format_value(value: Any, where: str) -> str:
-    """Return YAML on one line that the value of an override parses back to the same value."""
-    if value is None or isinstance(value, bool | str | os.PathLike):
-        text = json.dumps(value, ensure_ascii=False, default=os.fspath)
-        # JSON allows these characters as they are, but YAML refuses them or reads a line break.
-        return re.sub(r"[\x7f-\x9f\u2028\u2029\ufffe\uffff]", lambda found: f"\\u{ord(found[0]):04x}", text)
-    if isinstance(value, numbers.Integral):
-        return str(int(value))
-    if isinstance(value, numbers.Real):
-        return repr(float(value)).replace("inf", ".inf").replace("nan", ".nan")
-    if isinstance(value, Mapping):
-        pairs = (f"{format_value(key, where)}: {format_value(item, where)}" for key, item in value.items())
-        return f"{{{', '.join(pairs)}}}"
-    if hasattr(value, "tolist"):  # NumPy's booleans, arrays and tensors
-        return format_value(value.tolist(), where)
-    if isinstance(value, Iterable) and not isinstance(value, bytes):
-        items = [format_value(item, where) for item in value]
-        # The order of a set differs between processes, and with it would the identity of a job.
-        return f"[{', '.join(sorted(items) if isinstance(value, set | frozenset) else items)}]"
-    expected = "numbers, texts, lists or mappings"
-    raise ConfigError("a recipe cannot hold this value", where=where, expected=expected, got=repr(value))
+    parsed = Override.parse(text)
+    return parsed.path, copy.deepcopy(parsed.value)
 
 
 def is_merge(text: str) -> bool:
     """Whether an override has the form ``KEY+=MAPPING``."""
     return text.partition("=")[0].endswith("+")
+
+
+def _parse_key(key: str, text: str) -> Path:
+    path = tuple(key.removesuffix("+").strip().split("."))
+    if not all(path) or len(path) > MAX_DEPTH:
+        raise _malformed(text)
+    return path
+
+
+def _malformed(text: str) -> ConfigError:
+    return ConfigError(
+        "not an override", where=f"--set {text}", expected="KEY.KEY=VALUE", got=text, fix="see `--help`"
+    )
+
+
+def parse_value(text: str, where: str) -> Any:
+    """Parse the value of an override. It is YAML, except that ``#`` starts no comment.
+
+    Raises:
+        ConfigError: it begins as a list or a mapping does, but is not YAML.
+    """
+    if " #" in text and not re.match(r"\s*[\[{'\"]", text):
+        return text.strip()
+    try:
+        return parse_yaml(f"value: {text}", where).mapping["value"]
+    except ConfigError:
+        if re.match(r"\s*[\[{]", text):
+            raise
+        return text.strip()  # a path such as `a: b.warc` is text, though not YAML
+
+
+def format_value(value: Any, where: str) -> str:
+    """Return YAML on one line that the value of an override parses back to the same value."""
+    return _format_plain(_to_plain(value, where))
+
+
+def _to_plain(value: Any, where: str) -> Any:
+    """Return a copy of a Python value in the types that YAML gives."""
+    if value is None or isinstance(value, bool):
+        return value
+    if isinstance(value, str | os.PathLike):
+        return str.__str__(os.fsdecode(value))  # str() would give the name of an enum's member
+    if isinstance(value, numbers.Real):
+        return int(value) if isinstance(value, numbers.Integral) else float(value)
+    if isinstance(value, Mapping):
+        pairs = [(_to_plain(key, where), _to_plain(item, where)) for key, item in value.items()]
+        if all(isinstance(key, Hashable) for key, _ in pairs):
+            return dict(pairs)
+    elif hasattr(value, "tolist"):  # NumPy's booleans, arrays and tensors
+        return _to_plain(value.tolist(), where)
+    elif isinstance(value, Iterable) and not isinstance(value, bytes):
+        items = [_to_plain(item, where) for item in value]
+        # The order of a set differs between processes, and with it would the identity of a job.
+        return sorted(items, key=_format_plain) if isinstance(value, set | frozenset) else items
+    expected = "numbers, texts, lists or mappings"
+    raise ConfigError("a recipe cannot hold this value", where=where, expected=expected, got=repr(value))
+
+
+def _format_plain(value: Any) -> str:
+    if isinstance(value, dict):
+        pairs = (f"{_format_plain(key)}: {_format_plain(item)}" for key, item in value.items())
+        return f"{{{', '.join(pairs)}}}"
+    if isinstance(value, list):
+        return f"[{', '.join(map(_format_plain, value))}]"
+    if isinstance(value, float):
+        return repr(value).replace("inf", ".inf").replace("nan", ".nan")
+    text = json.dumps(value, ensure_ascii=False)
+    # JSON allows these characters as they are, but YAML refuses them or reads a line break.
+    return re.sub(r"[\x7f-\x9f\u2028\u2029\ufffe\uffff]", lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def override(values: Values, overrides: Sequence[str]) -> Values:
@@ -259,35 +386,36 @@ def override(values: Values, overrides: Sequence[str]) -> Values:
     """
     mapping = copy.deepcopy(values.mapping)
     origins = dict(values.place.origins)
-    for text in overrides:
-        path, value = parse_override(text)
+    for change in parse_overrides(overrides):
+        path = change.path
+        value = copy.deepcopy(change.value)
         parent: Any = mapping
         keys: Path = ()
         for depth, key in enumerate(path):
-            where = f"--set {text}: {'.'.join(path[: depth + 1])}"
+            where = f"{change.origin}: {'.'.join(path[: depth + 1])}"
             keys += (str(_index(parent, key, where)) if isinstance(parent, list) else key,)
             if depth < len(path) - 1:
                 parent = _enter(parent, keys[-1], where)
-        if is_merge(text):
-            paths = _merge(_merge_target(parent, keys[-1], value, text), value, keys)
+        if change.is_merge:
+            paths = _merge(_merge_target(parent, keys[-1], change), value, keys)
         else:
             parent[int(keys[-1]) if isinstance(parent, list) else keys[-1]] = value
             paths = [keys]
-        origins |= dict.fromkeys(paths, f"--set {text}")
+        origins |= dict.fromkeys(paths, change.origin)
     return Values(mapping, dataclasses.replace(values.place, origins=origins))
 
 
-def _merge_target(parent: Any, key: str, value: Any, text: str) -> dict[Any, Any]:
+def _merge_target(parent: Any, key: str, change: Override) -> dict[Any, Any]:
     """The mapping under a key that ``+=`` merges a value into."""
     old = parent[int(key)] if isinstance(parent, list) else parent.get(key)
     old = {} if old is None else old
-    if not (isinstance(old, dict) and isinstance(value, dict)):
+    if not (isinstance(old, dict) and isinstance(change.value, dict)):
         raise ConfigError(
             "+= merges only a mapping into a mapping",
-            where=f"--set {text}",
+            where=change.origin,
             expected="KEY+={NAME: VALUE}",
-            got=f"{old!r} += {value!r}",
-            fix=f"replace the value: --set {shlex.quote(text.replace('+=', '=', 1))}",
+            got=f"{old!r} += {change.value!r}",
+            fix=f"replace the value: {change.with_merge(False).option}",
         )
     # a copy, since a YAML alias may share it with another job
     target = parent[int(key) if isinstance(parent, list) else key] = copy.deepcopy(old)
@@ -308,11 +436,12 @@ def _merge(old: dict[Any, Any], new: dict[Any, Any], path: Path) -> list[Path]:
 
 def dropped_keys(values: Values, text: str) -> list[str]:
     """Keys of a mapping of the values that an override loses by replacing it with another mapping."""
-    path, new = parse_override(text)
+    change = Override.parse(text)
+    new = change.value
     old: Any = values.mapping
-    for key in path:
+    for key in change.path:
         old = old.get(key) if isinstance(old, dict) else None
-    if is_merge(text) or not (isinstance(old, dict) and isinstance(new, dict)):
+    if change.is_merge or not (isinstance(old, dict) and isinstance(new, dict)):
         return []
     return [str(key) for key in old if key not in new]
 

@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill import config
-from tokenmill.api.arguments import override_texts
+from tokenmill.api.arguments import build_overrides
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, FormatError, InputError, JobError
 
@@ -188,12 +188,13 @@ def test_code_of_the_script_runs_only_in_its_process(monkeypatch):
     ],
 )
 def test_an_override_keeps_its_value(value):
-    [text] = override_texts({"jobs.a.config.b": value})
-    assert config.parse_override(text) == (("jobs", "a", "config", "b"), value)
+    [override] = build_overrides({"jobs.a.config.b": value})
+    assert override.value == value
+    assert config.parse_override(str(override)) == (("jobs", "a", "config", "b"), value)
 
 
 def test_a_set_has_one_order_and_numpys_booleans_are_values():
-    assert override_texts({"a": set("gfedcba"), "b": np.array([True, False]), "c": np.True_}) == [
+    assert build_overrides({"a": set("gfedcba"), "b": np.array([True, False]), "c": np.True_}) == [
         f"a={json.dumps(list('abcdefg'))}",
         "b=[true, false]",
         "c=true",

@@ -30,10 +30,10 @@ def path_text(path: object, where: str) -> str:
     return os.path.expanduser(text)
 
 
-def override_texts(overrides: Overrides | None) -> list[str]:
-    """Return overrides in the form of ``--set``.
+def build_overrides(overrides: Overrides | None) -> list[config.Override]:
+    """Return the overrides of a mapping of values, or of a list of texts.
 
-    >>> override_texts({"inputs.documents": "1e3", "jobs.train.config+": {"seed": 1, "betas": (0.9, 0.95)}})
+    >>> build_overrides({"inputs.documents": "1e3", "jobs.train.config+": {"seed": 1, "betas": (0.9, 0.95)}})
     ['inputs.documents="1e3"', 'jobs.train.config+={"seed": 1, "betas": [0.9, 0.95]}']
 
     Raises:
@@ -47,10 +47,8 @@ def override_texts(overrides: Overrides | None) -> list[str]:
         expected = '{"jobs.train.config.seed": 1} or ["jobs.train.config.seed=1"]'
         raise ConfigError("not overrides", where="overrides", expected=expected, got=f"{overrides!r:.100}")
     if not isinstance(overrides, Mapping):
-        return list(overrides)
-    if wrong := [key for key in overrides if "=" in key]:
-        raise ConfigError("a key has a value in it", where="overrides", expected="KEY.KEY", got=wrong[0])
-    return [f"{key}={config.format_value(value, f'overrides: {key}')}" for key, value in overrides.items()]
+        return config.parse_overrides(overrides)
+    return [config.Override.from_value(key, value, f"overrides: {key}") for key, value in overrides.items()]
 
 
 def check_keywords(given: Collection[str], keywords: type[Any], where: str) -> None:

@@ -154,13 +154,12 @@ def fit_recipe(
         return recipe, refused
     found = estimate_jobs(begun, hardware, skipped=complete | (nodes.keys() - wanted), run_dir=run_dir)
     written = _read_written_memory(name)
+    parsed = config.parse_overrides(overrides)
     needs = {
         key: size for each in found.values() for key, size in each.host_bytes.items() if key not in complete
     }
     jobs = (
-        _with_memory(
-            job, needs.get(job.name, 0), warn, is_open=_is_memory_open(job, recipe, written, overrides)
-        )
+        _with_memory(job, needs.get(job.name, 0), warn, is_open=_is_memory_open(job, recipe, written, parsed))
         for job in recipe.jobs
     )
     return replace(recipe, jobs=tuple(jobs)), found | refused
@@ -256,19 +255,22 @@ def _read_written_memory(name: str) -> dict[str, int | None]:
 
 
 def _is_memory_open(
-    job: Job, recipe: Recipe, written: Mapping[str, int | None], overrides: Sequence[str]
+    job: Job, recipe: Recipe, written: Mapping[str, int | None], overrides: Sequence[config.Override]
 ) -> bool:
     swept = recipe.sweep.jobs.get(job.name) if recipe.sweep else None
     origin = swept.origin if swept else job.name
-    texts = [*overrides, *(f"{key}={value}" for key, value in (swept.values.items() if swept else ()))]
-    if job.resources.parts or any(_sets_memory(each, name) for each in texts for name in (job.name, origin)):
+    given = list(overrides)
+    if swept:  # the record of a sweep has its values as text
+        given += config.parse_overrides(f"{key}={value}" for key, value in swept.values.items())
+    if job.resources.parts or any(_sets_memory(each, name) for each in given for name in (job.name, origin)):
         return False
     return job.resources.memory_bytes == written.get(origin, Resources.memory_bytes)
 
 
-def _sets_memory(override: str, job: str) -> bool:
+def _sets_memory(override: config.Override, job: str) -> bool:
     """Return whether an override sets a job's ``memory_bytes``, by its key or within a mapping."""
-    path, value = config.parse_override(override)
+    path = override.path
+    value = override.value
     wanted = ("jobs", job, "resources", "memory_bytes")
     if path != wanted[: len(path)]:
         return False

@@ -3,14 +3,15 @@
 import json
 import os
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeAlias, Unpack
 
 from tokenmill.api.arguments import (
     Overrides,
     PathLike,
     build_options,
+    build_overrides,
     check_keywords,
-    override_texts,
     path_text,
 )
 from tokenmill.api.evaluation_run import (
@@ -83,7 +84,8 @@ def evaluate(
         JobError: a job has failed.
     """
     check_keywords(options, EvaluateKeywords, _WHERE)
-    given: dict[str, Any] = {**options, "suite": suite, "overrides": override_texts(overrides)}
+    given: dict[str, Any] = {**options, "suite": suite}
+    parsed = build_overrides(overrides)
     # The flags take these two as text.
     if isinstance(given.get("chat_template_kwargs"), Mapping):
         given["chat_template_kwargs"] = json.dumps(dict(given["chat_template_kwargs"]))
@@ -93,7 +95,7 @@ def evaluate(
         return score_models(
             name_models(_model_texts(models)),
             build_options(BenchmarkOptions, given, _WHERE),
-            build_options(EvaluationRunOptions, given, _WHERE),
+            replace(build_options(EvaluationRunOptions, given, _WHERE), overrides=list(parsed)),
             build_placement(given, _WHERE),
             build_options(NotifyOptions, given, _WHERE),
             output_of_function(quiet=quiet),

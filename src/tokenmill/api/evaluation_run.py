@@ -1,6 +1,5 @@
 """The evaluation of models: a recipe that has only the section ``benchmarks``, and its table."""
 
-import json
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -15,7 +14,7 @@ from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import ControllerOption, DetachOption, Output, SetOption
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.api.used_weights import choose_run_dir, print_origin
-from tokenmill.config import Place, Values, parse_yaml, unknown
+from tokenmill.config import Override, Place, Values, parse_overrides, parse_yaml, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import scorecard
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
@@ -147,9 +146,9 @@ def score_models(
     origins = {name: _find_origin(places[name], weights) for name, (weights, _) in located.items()}
     for name, origin in origins.items():
         print_origin(origin, output, label=f"weights of {name}")
-    overrides = [*(options.overrides or ())]
+    overrides = parse_overrides(options.overrides)
     if options.allow_modules:  # what one job is allowed, all are
-        overrides.append(f"jobs.{RANKING_JOB}.allow_modules={json.dumps(options.allow_modules)}")
+        overrides.append(Override.from_value(f"jobs.{RANKING_JOB}.allow_modules", options.allow_modules))
     loaded = recipes.recipe_of_values(_recipe(located, section), overrides)
     # The other ranks of torchrun already wait in the folder.
     is_fixed = bool(options.run_dir) or placement.executor == "torchrun"

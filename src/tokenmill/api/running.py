@@ -10,8 +10,8 @@ from tokenmill.api.arguments import (
     Overrides,
     PathLike,
     build_options,
+    build_overrides,
     check_keywords,
-    override_texts,
     path_text,
 )
 from tokenmill.api.driving import RunMode, load_run, start_run
@@ -20,6 +20,7 @@ from tokenmill.api.options import output_of_function
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.plan_view import RunPlan, load_for_plan, show_plan
 from tokenmill.api.runs import Run
+from tokenmill.config import Override
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.backends.main_module import names_in_main, without_main_module
 from tokenmill.executors.control.trust import trust_scope
@@ -92,7 +93,7 @@ def run(
     output = output_of_function(quiet=quiet)
     folder = path_text(run_dir, "run_dir")
     with called_from_python(where, trust_run=options.get("trust_run", False)):
-        work = load_run(path_text(recipe, "recipe"), folder, _texts(overrides, sweep), manner, output)
+        work = load_run(path_text(recipe, "recipe"), folder, _with_sweep(overrides, sweep), manner, output)
         _refuse_main_module(work.recipe, placement)
         start_run(work, manner, placement, telling, output)
     return Run(folder)
@@ -121,7 +122,7 @@ def plan(
     folder = path_text(run_dir, "run_dir")
     with called_from_python(where):
         loaded = load_for_plan(
-            path_text(recipe, "recipe"), folder, _texts(overrides, sweep), hardware, output
+            path_text(recipe, "recipe"), folder, _with_sweep(overrides, sweep), hardware, output
         )
         _refuse_main_module(loaded, placement)
         return show_plan(output, loaded, folder, make_executor(placement, only_look=True), hardware)
@@ -165,12 +166,12 @@ def build_placement(options: Mapping[str, Any], where: str) -> PlacementOptions:
     return placement
 
 
-def _texts(overrides: Overrides | None, sweep: object) -> list[str]:
-    """Return the overrides and the sweep in the form of ``--set``."""
+def _with_sweep(overrides: Overrides | None, sweep: object) -> list[Override]:
+    """Return the overrides, followed by those that stand for the sweep."""
     if sweep is not None and not isinstance(sweep, Mapping):
         expected = '{"jobs.train.config.seed": [0, 1]}'
         raise ConfigError("not a sweep", where="sweep", expected=expected, got=f"{sweep!r:.100}")
-    return [*override_texts(overrides), *recipes.overrides_of_mapping(sweep or {})]
+    return [*build_overrides(overrides), *recipes.overrides_of_mapping(sweep or {})]
 
 
 def _refuse_main_module(recipe: Recipe, placement: PlacementOptions) -> None:

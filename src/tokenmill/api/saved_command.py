@@ -71,7 +71,8 @@ def read_command(run_dir: str) -> SavedCommand:
             fix="repeat that command with the new --set added, such as: "
             f"{shlex.join(['tokenmill', 'run', name, '--run-dir', run_dir])} --set …",
         )
-    return config.build(SavedCommand, storage.read_json(url), url)
+    saved = config.build(SavedCommand, storage.read_json(url), url)
+    return replace(saved, overrides=tuple(config.parse_overrides(saved.overrides)))
 
 
 def load_changed(run_dir: str, overrides: Sequence[str]) -> tuple[Recipe, str, SavedCommand]:
@@ -118,17 +119,16 @@ def _find_file(saved: SavedCommand, run_url: str) -> str:
     return copy
 
 
-def _refuse_relative_inputs(overrides: Sequence[str], folder: str, run_url: str) -> None:
+def _refuse_relative_inputs(overrides: Sequence[config.Override], folder: str, run_url: str) -> None:
     """Refuse a new input that would be searched in the run's working folder, where it was not typed."""
-    for text in overrides:
-        path, value = config.parse_override(text)
-        items = value if isinstance(value, list) else [value]
+    for override in overrides:
+        items = override.value if isinstance(override.value, list) else [override.value]
         is_relative = any(storage.is_local(str(item)) and str(item)[:1] not in "/~" for item in items)
-        if "inputs" in path[:2] and is_relative:
+        if "inputs" in override.path[:2] and is_relative:
             again = shlex.join(["tokenmill", "resume", run_url, *_as_options(overrides)])
             raise ConfigError(
                 "the relative paths of this run begin in another folder",
-                where=f"--set {text}",
+                where=override.origin,
                 expected=folder,
                 got=os.getcwd(),
                 fix=f"give an absolute path, or: cd {shlex.quote(folder)} && {again}",

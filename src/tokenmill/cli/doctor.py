@@ -18,6 +18,7 @@ from tokenmill.api.driving import with_secrets
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement
 from tokenmill.api.plan_view import show_plan
 from tokenmill.cli.command import Output, SetOption, command
+from tokenmill.config import Override, parse_overrides
 from tokenmill.doctor.diagnosis import Diagnosis, diagnose
 from tokenmill.doctor.evidence import Evidence, read_evidence
 from tokenmill.doctor.gang_size import gang_size
@@ -81,9 +82,9 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
     )
     if site:
         executor = SlurmExecutor(size.spread(site), only_look=options.dry_run)
-    values = [f"jobs.doctor.resources.{key}={value}" for key, value in size.resources().items()]
-    values += [f"jobs.doctor.config.started='{started}'", *(overrides or ())]
-    recipe = recipes.load_recipe("doctor", values)
+    own = [Override.from_value(f"jobs.doctor.resources.{key}", n) for key, n in size.resources().items()]
+    own.append(Override.from_value("jobs.doctor.config.started", str(started)))
+    recipe = recipes.load_recipe("doctor", [*own, *parse_overrides(overrides)])
     if not output.quiet:
         print(f"{'would check' if options.dry_run else 'checking'} {size}", file=sys.stderr)
     if options.dry_run:

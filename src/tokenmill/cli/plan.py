@@ -28,6 +28,7 @@ from tokenmill.cli.command import (
     command,
 )
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
+from tokenmill.config import parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.executors.job import Recipe
@@ -62,12 +63,12 @@ def plan(
     """Show a run's time, disk and cost, and what would stop it; only --pilot runs anything."""
     is_default_folder = run_dir is None
     run_dir = choose_run_dir(recipe, run_dir)
-    overrides = [*(overrides or ()), *recipes.overrides_of_options(foresight.sweep or ())]
+    overrides = [*parse_overrides(overrides), *recipes.overrides_of_options(foresight.sweep or ())]
     has_pilot = rehearsal.pilot or rehearsal.pilot_share > 0
     if has_pilot and foresight.only_layouts:
         raise ConfigError("--only-layouts has no pilot", where="--pilot", fix="leave one of the two out")
     if rehearsal.simulate and not has_pilot:
-        show_simulation(output, recipe, overrides or (), run_dir, rehearsal)
+        show_simulation(output, recipe, overrides, run_dir, rehearsal)
         return
     if foresight.only_layouts:
         loaded = recipes.load_recipe(recipe, overrides, need_inputs=False)
@@ -94,7 +95,7 @@ def plan(
     found = run_pilot(loaded, run_dir, rehearsal.pilot_share, placement, output)
     if rehearsal.simulate:
         sizes = {name: job.size for name, job in found.jobs.items()}
-        show_simulation(output, recipe, overrides or (), run_dir, rehearsal, sizes)
+        show_simulation(output, recipe, overrides, run_dir, rehearsal, sizes)
     else:
         show_prediction(output, found, run_dir, placement)
 

@@ -32,6 +32,7 @@ from tokenmill.cli.command import (
     command,
 )
 from tokenmill.cli.run import serve_torchrun_rank
+from tokenmill.config import parse_overrides
 from tokenmill.executors.backends.capabilities import FreezesCode
 from tokenmill.executors.control.controller import check_kind
 from tokenmill.executors.control.trust import confirm_run
@@ -74,7 +75,7 @@ def resume(
     confirm_run(run_dir)
     given = asdict(placement)
     update_code = given.pop("update_code", False)  # it is not saved for later commands
-    overrides = given.pop("overrides", None) or ()
+    overrides = parse_overrides(given.pop("overrides", None))
     dry_run = given.pop("dry_run", False)
     if overrides:
         read_command(run_dir)  # without one, the run's frozen code may not know the option

@@ -19,6 +19,7 @@ from tokenmill.cli.command import (
     choose_run_dir,
     command,
 )
+from tokenmill.config import parse_overrides
 from tokenmill.executors.backends.torchrun import serve_if_rank
 from tokenmill.executors.record.files import is_run
 
@@ -44,7 +45,7 @@ def run(
     output: Output,
 ) -> None:
     """Run a recipe, or continue a run; complete jobs are left as they are."""
-    overrides = [*(overrides or ()), *recipes.overrides_of_options(manner.sweep or ())]
+    overrides = [*parse_overrides(overrides), *recipes.overrides_of_options(manner.sweep or ())]
     folder = choose_run_dir(recipe, run_dir)
     if not manner.dry_run:
         serve_torchrun_rank(placement, folder)

@@ -18,6 +18,7 @@ from tokenmill.api.driving import with_secrets
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement
 from tokenmill.api.plan_view import show_plan
 from tokenmill.cli.command import Output, SetOption
+from tokenmill.config import Override, parse_overrides
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.record.files import is_run
@@ -67,7 +68,7 @@ class JobOptions:
         needs = {"gpus": tp} if device.startswith("cuda") or (tp > 1 and device != "cpu") else {}
         if tp > 1:
             needs |= {"cpus": tp + 2, "memory_bytes": tp * _RANK_BYTES}
-        values = [f"jobs.serve.resources.{name}={value}" for name, value in needs.items()]
+        values = [Override.from_value(f"jobs.serve.resources.{name}", value) for name, value in needs.items()]
         return replace(self, overrides=[*values, *(self.overrides or ())])
 
 
@@ -101,7 +102,7 @@ def submit(words: Sequence[str], options: JobOptions, output: Output) -> None:
     key_file = os.path.abspath(config["words"][config["words"].index("--api-key-file") + 1])
     if warning := exposure_warning(key_file, "--api-key-file"):  # the server's own goes to its log
         print(f"warning: {warning}", file=sys.stderr)
-    values = [f"jobs.serve.config={json.dumps(config)}", *(options.overrides or ())]
+    values = [Override.from_value("jobs.serve.config", config), *parse_overrides(options.overrides)]
     placement = PlacementOptions(executor=options.executor, site=options.site)
     executor = make_executor(placement, run_dir, only_look=options.dry_run)
     recipe = recipes.load_recipe("serve", values)

@@ -45,7 +45,7 @@ def sync(
     """Send W&B, TensorBoard, MLflow or trackio the steps and scores of a run that they lack."""
     run = Run(run_dir)
     confirm_run(run_dir)  # it names the servers that get this user's keys
-    changes = dict(map(_parse_change, overrides or ()))
+    changes = dict(map(_read_change, config.parse_overrides(overrides)))
     statuses = run.jobs.values()
     has_own = any(own_trackers(JobFolder(status.folder).job) for status in statuses)
     if not (
@@ -69,11 +69,11 @@ def sync(
         raise typer.Exit(1)
 
 
-def _parse_change(text: str) -> tuple[str, Any]:
-    path, value = config.parse_override(text)
+def _read_change(override: config.Override) -> tuple[str, Any]:
+    path = override.path
     if len(path) != 2 or path[0] != "tracking":
-        raise ConfigError("not a key of the trackers", where=f"--set {text}", expected="tracking.KEY=VALUE")
-    return path[1], value
+        raise ConfigError("not a key of the trackers", where=override.origin, expected="tracking.KEY=VALUE")
+    return path[1], override.value
 
 
 def _sync_job(run: Run, status: JobStatus, changes: Mapping[str, Any]) -> Iterator[dict[str, Any]]:

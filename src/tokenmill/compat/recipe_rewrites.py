@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.config import Place, plain
+from tokenmill.config import Place, parse_overrides, plain
 from tokenmill.executors.planning.budget import BudgetSplit
 from tokenmill.recipes.benchmark_names import fetch_named_benchmarks
 from tokenmill.recipes.budget.config import BudgetConfig
@@ -54,7 +54,11 @@ def with_given_tokenizers(
 ) -> _Rewritten:
     """Return the jobs and inputs after ``use_given_tokenizers``."""
     draft = RecipeDraft(
-        jobs=jobs, inputs=inputs, place=_NOWHERE, need_inputs=need_inputs, overrides=tuple(overrides)
+        jobs=jobs,
+        inputs=inputs,
+        place=_NOWHERE,
+        need_inputs=need_inputs,
+        overrides=tuple(parse_overrides(overrides)),
     )
     return _unpack(use_given_tokenizers(draft))
 

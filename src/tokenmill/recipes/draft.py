@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from tokenmill.config import Place
+from tokenmill.config import Override, Place, parse_overrides
 from tokenmill.executors.inputs.finder import HOME
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.planning.budget import BudgetSplit
@@ -36,9 +36,9 @@ class RecipeDraft:
     secrets: Mapping[str, str] = field(default_factory=dict)
     optional_inputs: frozenset[str] = frozenset()
     """Inputs that are an empty list in the file, and so may stay without paths."""
-    overrides: tuple[str, ...] = ()
-    """Every ``--set``, as it was typed."""
-    pending_overrides: tuple[str, ...] = ()
+    overrides: tuple[Override, ...] = ()
+    """Every ``--set``, with its full key."""
+    pending_overrides: tuple[Override, ...] = ()
     """Those that are not applied yet, because they name a job that only a pass can add."""
     benchmarks: Mapping[str, Any] | None = None
     """The section ``benchmarks``, if the recipe has one."""
@@ -50,6 +50,10 @@ class RecipeDraft:
     """The planned time of each stage, once the budget is applied."""
     late_checks: tuple[Callable[[Recipe], None], ...] = ()
     """Checks that a pass cannot make itself, because they need the finished recipe."""
+
+    def __post_init__(self) -> None:
+        for name in ("overrides", "pending_overrides"):  # a user's program may give them as text
+            object.__setattr__(self, name, tuple(parse_overrides(getattr(self, name))))
 
     def inputs_of(self, job: str) -> Mapping[str, str]:
         """Return what each input of a job reads: a recipe input, or ``job.port``.

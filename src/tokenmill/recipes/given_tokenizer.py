@@ -43,10 +43,10 @@ def use_given_tokenizers(draft: RecipeDraft) -> RecipeDraft:
         if not given:
             continue
         # The import keeps the resources of the job that it replaces, and nothing else.
-        if unused := [text for keys, text in find_job_overrides(draft, name) if keys[:1] != ("resources",)]:
+        if unused := [each for keys, each in find_job_overrides(draft, name) if keys[:1] != ("resources",)]:
             raise ConfigError(
                 "an option for training a tokenizer, though one is given",
-                where=f"--set {unused[0]}",
+                where=unused[0].origin,
                 got=f"inputs.{name}={given}",
                 fix="leave out one of the two",
             )

@@ -234,7 +234,8 @@ def read_draft(
     """Return the draft of a recipe file, with its overrides and its references between jobs resolved."""
     written = values.mapping.get("inputs")
     optional = [name for name in written if written[name] == []] if isinstance(written, Mapping) else []
-    values, pending = apply_overrides(values, overrides)
+    parsed = config.parse_overrides(overrides)
+    values, pending = apply_overrides(values, parsed)
     file = config.build(_RecipeFile, values.mapping, values.place)
     # From here on, errors and plans quote the inputs.
     hide_in_streams(build_redactor([file.inputs, file.jobs], {}, ()).text)
@@ -252,7 +253,7 @@ def read_draft(
         need_inputs=need_inputs,
         edition=edition,
         optional_inputs=frozenset(optional),
-        overrides=tuple(overrides),
+        overrides=tuple(parsed),
         pending_overrides=pending,
         benchmarks=file.benchmarks if "benchmarks" in values.mapping else None,
         budget=file.budget,
@@ -261,7 +262,9 @@ def read_draft(
     )
 
 
-def full_overrides(path: str, overrides: Sequence[str], *, after: Sequence[str] = ()) -> list[str]:
+def full_overrides(
+    path: str, overrides: Sequence[str], *, after: Sequence[str] = ()
+) -> list[config.Override]:
     """Return the overrides of a recipe with their full keys; ``after`` has those of an earlier command.
 
     Raises:
@@ -277,11 +280,12 @@ def replaced_mappings(path: str, overrides: Sequence[str], *, after: Sequence[st
     """
     values = preview_overrides(config.load_yaml(find_recipe(path)), after)
     notes = []
-    for text, full in zip(overrides, expand_overrides(values, overrides), strict=True):
-        key = text.partition("=")[0].removeprefix("sweep.")
-        full_key = full.partition("=")[0].removeprefix("sweep.")
+    parsed = config.parse_overrides(overrides)
+    for given, full in zip(parsed, expand_overrides(values, parsed), strict=True):
+        key = given.key.removeprefix("sweep.")
+        full_key = full.key.removeprefix("sweep.")
         if full_key.startswith(("jobs.", "benchmarks.")) and key not in (full_key, "budget.minutes"):
-            notes.append(f"{key.removesuffix('+')} is short for {full_key.removesuffix('+')}")
+            notes.append(f"{key} is short for {full_key}")
         notes += describe_side_effects(values, full)
     return notes
 

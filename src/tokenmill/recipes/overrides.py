@@ -1,11 +1,11 @@
 """The overrides of a recipe, ``--set KEY=VALUE``: none may create a job by a typo, or be lost in silence."""
 
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from tokenmill import config
+from tokenmill.config import Override, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.references import resolve_job_references
@@ -42,14 +42,17 @@ _WITHOUT_SECTION = {
 """The advice for an override of a section that the recipe lacks, by the section's name."""
 
 
-def apply_overrides(values: config.Values, overrides: Sequence[str]) -> tuple[config.Values, tuple[str, ...]]:
+def apply_overrides(
+    values: config.Values, overrides: Sequence[str]
+) -> tuple[config.Values, tuple[Override, ...]]:
     """Return a recipe file with overrides applied, and those that must wait for jobs which a pass adds.
 
     Raises:
         ConfigError: an override is malformed, or names a section, a job or an input that the recipe lacks.
     """
-    pending = tuple(text for text in overrides if _may_name_added_job(text, values.mapping))
-    now = [text for text in overrides if text not in pending]
+    parsed = parse_overrides(overrides)
+    pending = tuple(each for each in parsed if _may_name_added_job(each.path, values.mapping))
+    now = [each for each in parsed if each not in pending]
     _check_overrides(values.mapping, now)
     return config.override(values, now), pending
 
@@ -62,8 +65,8 @@ def apply_pending_overrides(draft: RecipeDraft, later: Sequence[str] = ROBOTS_JO
     Raises:
         ConfigError: an override names a job that does not exist now either.
     """
-    waiting = tuple(text for text in draft.pending_overrides if config.parse_override(text)[0][1] in later)
-    now = [text for text in draft.pending_overrides if text not in waiting]
+    waiting = tuple(each for each in draft.pending_overrides if each.path[1] in later)
+    now = [each for each in draft.pending_overrides if each not in waiting]
     if not now:
         return draft
     _check_overrides({"jobs": draft.jobs}, now)
@@ -88,12 +91,12 @@ def refuse_unused_minutes(draft: RecipeDraft) -> RecipeDraft:
         ConfigError: there is such an override.
     """
     for name, job in draft.jobs.items():
-        texts = [text for keys, text in find_job_overrides(draft, name) if keys == ("config", "minutes")]
-        others = [key for key in ("gpu_hours", "flops") if texts and (job.get("config") or {}).get(key)]
+        minutes = [each for keys, each in find_job_overrides(draft, name) if keys == ("config", "minutes")]
+        others = [key for key in ("gpu_hours", "flops") if minutes and (job.get("config") or {}).get(key)]
         if others and draft.role_of(name) == "size":
             raise ConfigError(
                 "several budgets are given",
-                where=f"--set {texts[0]}",
+                where=minutes[0].origin,
                 expected="one of minutes, gpu_hours and flops",
                 got=f"minutes and {others[0]}",
                 fix=f"leave this override out; on GPUs the time is --set jobs.{name}.config.gpu_hours=HOURS",
@@ -101,24 +104,27 @@ def refuse_unused_minutes(draft: RecipeDraft) -> RecipeDraft:
     return draft
 
 
-def find_job_overrides(draft: RecipeDraft, job: str) -> Iterator[tuple[config.Path, str]]:
-    """Yield the keys below a job that overrides set, each with the text of its override."""
-    for text in draft.overrides:
-        for path in _leaves(*config.parse_override(text)):
+def find_job_overrides(draft: RecipeDraft, job: str) -> Iterator[tuple[config.Path, Override]]:
+    """Yield the keys below a job that overrides set, each with its override."""
+    for override in draft.overrides:
+        for path in _leaves(override.path, override.value):
             if path[:2] == ("jobs", job):
-                yield path[2:], text
+                yield path[2:], override
 
 
 def describe_side_effects(values: config.Values, text: str) -> list[str]:
     """Return notes on what an override changes in a recipe file beyond the key that it names."""
+    override = Override.parse(text)
     notes = []
-    if keys := config.dropped_keys(values, text):
+    if keys := config.dropped_keys(values, override):
         notes.append(
-            f"--set {text.partition('=')[0]}={{…}} drops the recipe's {', '.join(keys)}; to keep them: "
-            f"--set {shlex.quote(text.replace('=', '+=', 1))}"
+            f"--set {override.key}={{…}} drops the recipe's {', '.join(keys)}; to keep them: "
+            f"{override.with_merge(True).option}"
         )
-    if aliases := _find_aliases(values.mapping, config.parse_override(text)[0][:-1]):
-        notes.append(f"--set {text} also changes {', '.join(aliases)}, through a YAML alias of the recipe")
+    if aliases := _find_aliases(values.mapping, override.path[:-1]):
+        notes.append(
+            f"{override.origin} also changes {', '.join(aliases)}, through a YAML alias of the recipe"
+        )
     return notes
 
 
@@ -144,25 +150,24 @@ def _leaves(path: config.Path, value: Any) -> list[config.Path]:
     return [keys for keys, inner in _containers(value, path) if not isinstance(inner, Mapping)]
 
 
-def _may_name_added_job(text: str, mapping: Mapping[str, Any]) -> bool:
-    path, _ = config.parse_override(text)
+def _may_name_added_job(path: config.Path, mapping: Mapping[str, Any]) -> bool:
     is_unknown_job = path[0] == "jobs" and len(path) > 1 and path[1] not in (mapping.get("jobs") or ())
     return is_unknown_job and (
         "benchmarks" in mapping or str(path[1]).endswith(SAMPLER_JOB) or path[1] in ROBOTS_JOBS
     )
 
 
-def _check_overrides(mapping: Mapping[str, Any], overrides: Sequence[str]) -> None:
+def _check_overrides(mapping: Mapping[str, Any], overrides: Sequence[Override]) -> None:
     """Refuse an override that would create a job or an input which the recipe does not have."""
-    for text in overrides:
-        path, value = config.parse_override(text)
+    for override in overrides:
+        path = override.path
         if path[0] not in RECIPE_KEYS:
-            raise config.unknown("key", path[0], RECIPE_KEYS, f"--set {text}")
+            raise config.unknown("key", path[0], RECIPE_KEYS, override.origin)
         if path[0] in _WITHOUT_SECTION and path[0] not in mapping:
             fix = _WITHOUT_SECTION[path[0]]
-            raise ConfigError(f"the recipe has no section {path[0]}", where=f"--set {text}", fix=fix)
+            raise ConfigError(f"the recipe has no section {path[0]}", where=override.origin, fix=fix)
         known = mapping.get(path[0])
-        merged = value if config.is_merge(text) and isinstance(value, Mapping) else ()
+        merged = override.value if override.is_merge and isinstance(override.value, Mapping) else ()
         for name in path[1:2] or merged:
             if path[0] in ("inputs", "jobs") and isinstance(known, Mapping) and name not in known:
-                raise config.unknown(path[0].removesuffix("s"), str(name), known, f"--set {text}")
+                raise config.unknown(path[0].removesuffix("s"), str(name), known, override.origin)

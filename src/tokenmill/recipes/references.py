@@ -41,7 +41,7 @@ def resolve_job_references(value: Any, jobs: Jobs, place: Place, trail: tuple[st
     for depth, key in enumerate(path.split(".")):
         known = target if isinstance(target, Mapping) else {}
         if key not in known and has_fallback and depth:
-            return config.parse_override(f"value={fallback}")[1]
+            return config.parse_value(fallback, str(place))
         if key not in known:
             raise config.unknown("key", key, known, f"{place}, {value}")
         target = known[key]

@@ -16,6 +16,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from tokenmill import config
+from tokenmill.config import Override, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Job
 from tokenmill.executors.ports import role_of_entry
@@ -34,20 +35,20 @@ _SYNONYMS = {"learning_rate": _LEARNING_RATES, "lr": ("lr", *_LEARNING_RATES)}
 _MAX_SHOWN = 6
 
 
-def expand_overrides(values: config.Values, overrides: Sequence[str]) -> list[str]:
+def expand_overrides(values: config.Values, overrides: Sequence[str]) -> list[Override]:
     """Return the overrides of a recipe file with their full keys; a full key stays as it is.
 
     Raises:
         ConfigError: a short key fits no key of the recipe, or several.
     """
-    expanded: list[str] = []
-    for text in overrides:
-        path, _ = config.parse_override(text)
+    expanded: list[Override] = []
+    for override in parse_overrides(overrides):
+        path = override.path
         prefix = path[:1] if _is_swept(path) else ()
         if prefix and len(path) == 2 and difflib.get_close_matches(path[1], _names(SweepOptions), 1, 0.9):
-            raise config.unknown("option of a sweep", path[1], _names(SweepOptions), f"--set {text}")
-        full = prefix + _expand(values, path[len(prefix) :], text)
-        expanded.append(text if full == path else _with_key(text, full))
+            raise config.unknown("option of a sweep", path[1], _names(SweepOptions), override.origin)
+        full = prefix + _expand(values, path[len(prefix) :], override)
+        expanded.append(override.with_path(full))
         values = preview_overrides(values, expanded[-1:])  # it may add a block whose option a later one names
     return expanded
 
@@ -57,12 +58,12 @@ def preview_overrides(values: config.Values, overrides: Sequence[str]) -> config
 
     Those of inputs, of a sweep, of its members and of other jobs that the loader adds are left out.
     """
-    for text in overrides:
-        section, *rest = config.parse_override(text)[0]
+    for override in parse_overrides(overrides):
+        section, *rest = override.path
         is_added_job = section == "jobs" and rest and rest[0] not in _section(values, "jobs")
         if section in values.mapping and section not in ("inputs", "sweep") and not is_added_job:
             with contextlib.suppress(ConfigError):
-                values = config.override(values, [text])
+                values = config.override(values, [override])
     return values
 
 
@@ -76,7 +77,7 @@ def _is_swept(path: config.Path) -> bool:
     return path[0] == "sweep" and len(path) > 1 and path[1] not in _names(SweepOptions)
 
 
-def _expand(values: config.Values, path: config.Path, text: str) -> config.Path:
+def _expand(values: config.Values, path: config.Path, override: Override) -> config.Path:
     inputs = _section(values, "inputs")
     jobs = {name: job for name, job in _section(values, "jobs").items() if isinstance(job, Mapping)}
     if path in (("model",), ("inputs", "model")) and (name := find_model_input(inputs)) in inputs:
@@ -92,14 +93,14 @@ def _expand(values: config.Values, path: config.Path, text: str) -> config.Path:
     first += [("budget", name) for name in _names(BudgetConfig) if "budget" in values.mapping]
     if found := [full for full in first if full[1:] == path]:
         return found[0]
-    _refuse_gpus(jobs, path, text)
+    _refuse_gpus(jobs, path, override)
     keys = [key for name, job in jobs.items() for key in find_job_keys(name, job)]
     if "benchmarks" in values.mapping:
         keys += [key for key in find_keys(BenchmarksConfig, None, ("benchmarks",)) if len(key.path) == 2]
-    return _choose([*(OptionKey(path=full, is_written=True) for full in first), *keys], path, text)
+    return _choose([*(OptionKey(path=full, is_written=True) for full in first), *keys], path, override)
 
 
-def _choose(keys: Sequence[OptionKey], path: config.Path, text: str) -> config.Path:
+def _choose(keys: Sequence[OptionKey], path: config.Path, override: Override) -> config.Path:
     """Return the one key that a short one fits."""
     keys = sorted(keys, key=lambda key: (not key.is_written, len(key.path)))  # the likely ones first
     found = [key.path for key in keys if _fits(path, key.path)]
@@ -111,17 +112,17 @@ def _choose(keys: Sequence[OptionKey], path: config.Path, text: str) -> config.P
         more = f" and {len(found) - _MAX_SHOWN} more" if len(found) > _MAX_SHOWN else ""
         raise ConfigError(
             f"the key {'.'.join(path)!r} fits {len(found)} options",
-            where=_as_typed(text),
+            where=_as_typed(override),
             expected=", ".join(".".join(full) for full in found[:_MAX_SHOWN]) + more,
-            fix=f"name the one that you mean, such as {_as_typed(text, found[0])}",
+            fix=f"name the one that you mean, such as {_as_typed(override, found[0])}",
         )
     is_known = any(path[0] in key.path for key in keys)
     if not is_known and difflib.get_close_matches(path[0], RECIPE_KEYS, 1, 0.8):
-        raise config.unknown("key", path[0], RECIPE_KEYS, _as_typed(text))
+        raise config.unknown("key", path[0], RECIPE_KEYS, _as_typed(override))
     near = _find_near(keys, path)
     raise ConfigError(
         f"unknown key {'.'.join(path)!r}",
-        where=_as_typed(text),
+        where=_as_typed(override),
         expected=f"an input, an option of a job, or a full key below {', '.join(RECIPE_KEYS)}",
         fix=(f"did you mean {' or '.join(repr('.'.join(full)) for full in near)}? " if near else "")
         + "`tokenmill fields RECIPE JOB` lists the options",
@@ -142,19 +143,18 @@ def _find_near(keys: Sequence[OptionKey], path: config.Path) -> list[config.Path
     return sorted(dict.fromkeys(near), key=lambda full: full[0] != "inputs" and path[0] not in full)[:3]
 
 
-def _refuse_gpus(jobs: Mapping[str, Mapping[str, Any]], path: config.Path, text: str) -> None:
+def _refuse_gpus(jobs: Mapping[str, Mapping[str, Any]], path: config.Path, override: Override) -> None:
     """Answer ``gpus=4``: as ``resources.gpus`` it would give four GPUs to each rank, which uses one."""
     gangs = [name for name, job in jobs.items() if job.get("layout") == "gang" and path[:-1] in ((), (name,))]
     if path[-1] == "gpus" and gangs:
-        count = config.parse_override(text)[1]
-        count = count if isinstance(count, int) else "N"
+        count = override.value if isinstance(override.value, int) else "N"
         wanted = f"{{tasks: {count}, gpus: 1}}" if count else "{gpus: 0}"
         fix = f"--set {shlex.quote(f'jobs.{gangs[-1]}.resources+={wanted}')}"
         for name in (name for name, job in jobs.items() if count and _is_sizing(job)):
             fix += f" --set jobs.{name}.resources.gpus=1 --set jobs.{name}.config.num_ranks={count}"
         raise ConfigError(
             "a training has one GPU in each of its tasks, so the number of its GPUs is that of its tasks",
-            where=_as_typed(text),
+            where=_as_typed(override),
             fix=fix,
         )
 
@@ -173,15 +173,10 @@ def _names(cls: type[Any]) -> list[str]:
     return [item.name for item in dataclasses.fields(cls)]
 
 
-def _with_key(text: str, path: config.Path) -> str:
-    sign = "+=" if config.is_merge(text) else "="
-    return f"{'.'.join(path)}{sign}{text.partition('=')[2]}"
-
-
-def _as_typed(text: str, other: config.Path = ()) -> str:
+def _as_typed(override: Override, other: config.Path = ()) -> str:
     """Return an override as an option of the command line, with its own key or another."""
-    path, value = config.parse_override(text)
-    if _is_swept(path) and isinstance(value, list):
-        items = ",".join(config.format_value(item, text) for item in value)
+    path = override.path
+    if _is_swept(path) and isinstance(override.value, list):
+        items = ",".join(config.format_value(item, override.origin) for item in override.value)
         return "--sweep " + shlex.quote(f"{'.'.join(other or path[1:])}={items}")
-    return f"--set {shlex.quote(_with_key(text, other or path))}"
+    return override.with_path(other or path).option

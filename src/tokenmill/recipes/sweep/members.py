@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from tokenmill import config
+from tokenmill.config import Override
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Recipe
 from tokenmill.recipes.building import build_job, with_added_jobs
@@ -40,26 +41,26 @@ def load_sweep(
         InputError: an input of a member is missing.
     """
     written = _as_written(values)
-    overrides = [part for text in overrides for part in split_by_job(text)]
-    of_copies = [text for text in overrides if _may_name_copy(text, section, written)]
-    common = [text for text in overrides if text not in of_copies]
+    parts = [part for each in overrides for part in split_by_job(each)]
+    of_copies = [each for each in parts if _may_name_copy(each.path, section, written)]
+    common = [each for each in parts if each not in of_copies]
     loader = _MemberLoader(section, common, read, finish, find_gathering_jobs(written))
     members = list(itertools.product(*(range(len(axis.choices)) for axis in section.axes)))
     merged = MergedMembers(section, {member: loader.load(member) for member in members})
-    by_copy: dict[str, list[str]] = {}
+    by_copy: dict[str, list[Override]] = {}
     rewirings = []
-    for text in of_copies:
-        name = config.parse_override(text)[0][1]
+    for override in of_copies:
+        name = override.path[1]
         if name not in merged.copies:
-            raise config.unknown("job", name, {*merged.copies, *written.jobs}, f"--set {text}")
-        if _reads_copy(text, merged.copies.keys() - written.jobs.keys()):
-            rewirings.append(text)
+            raise config.unknown("job", name, {*merged.copies, *written.jobs}, override.origin)
+        if _reads_copy(override, merged.copies.keys() - written.jobs.keys()):
+            rewirings.append(override)
         else:
-            by_copy.setdefault(name, []).append(text.lstrip().removeprefix(f"jobs.{name}"))
+            by_copy.setdefault(name, []).append(override)
     # Only the copy is taken from such a recipe: another job that refers to its values may be shared.
     overridden = {
-        name: (loader.load_copy(name, *merged.copies[name], tails), [tail.lstrip(".") for tail in tails])
-        for name, tails in by_copy.items()
+        name: (loader.load_copy(name, *merged.copies[name], own), list(map(_format_below_job, own)))
+        for name, own in by_copy.items()
     }
     recipe = merged.build_recipe(overridden)
     check_metric(section, recipe)
@@ -70,7 +71,12 @@ class _MemberLoader:
     """Loads members, and gives their errors the place at which the user wrote the sweep."""
 
     def __init__(
-        self, section: SweepSection, overrides: Sequence[str], read: Read, finish: Finish, gathering: set[str]
+        self,
+        section: SweepSection,
+        overrides: Sequence[Override],
+        read: Read,
+        finish: Finish,
+        gathering: set[str],
     ) -> None:
         self._section = section
         self._overrides = overrides
@@ -78,24 +84,24 @@ class _MemberLoader:
         self._finish = finish
         self._gathering = gathering  # they stay so, even if an override replaces their JOB-* by names
 
-    def read(self, member: Member, more: Sequence[str] = ()) -> tuple[RecipeDraft, RecipeDraft]:
+    def read(self, member: Member, more: Sequence[Override] = ()) -> tuple[RecipeDraft, RecipeDraft]:
         """Return the draft of a member's jobs, and that of the jobs which gather all members."""
         own = [axis.choices[index].override for axis, index in zip(self._section.axes, member, strict=True)]
         draft = self._read([*self._overrides, *own, *more])
         gathering = self._gathering | find_gathering_jobs(draft)
         return _with_jobs(draft, draft.jobs.keys() - gathering), _with_jobs(draft, gathering)
 
-    def load(self, member: Member, more: Sequence[str] = ()) -> Recipe:
+    def load(self, member: Member, more: Sequence[Override] = ()) -> Recipe:
         """Return the recipe of a member."""
         try:
             return self._finish(self.read(member, more)[0])
         except (ConfigError, InputError) as error:
             raise _moved(error, self._place_of(error.where, member)) from None
 
-    def load_copy(self, name: str, origin: str, member: Member, tails: Sequence[str]) -> Recipe:
-        """Return the recipe of a member with overrides of one job; ``tails`` follow its name in them."""
+    def load_copy(self, name: str, origin: str, member: Member, own: Sequence[Override]) -> Recipe:
+        """Return the recipe of a member whose job ``origin`` has the overrides of its copy ``name``."""
         try:
-            return self.load(member, [f"jobs.{origin}{tail}" for tail in tails])
+            return self.load(member, [each.with_path(("jobs", origin, *each.path[2:])) for each in own])
         except (ConfigError, InputError) as error:
             raise _moved(error, error.where.replace(f"jobs.{origin}.", f"jobs.{name}.")) from None
 
@@ -104,12 +110,18 @@ class _MemberLoader:
         source = self._section.place.source
         chosen = [(axis, axis.choices[index]) for axis, index in zip(self._section.axes, member, strict=True)]
         for axis, choice in chosen:
-            if (typed := f"--set {choice.override}") in where:
+            typed = choice.override.origin
+            if typed in where:
                 return where.replace(typed, axis.origin if source in where else f"{source} {axis.origin}")
         if not any(member):  # the first member also fails for what is wrong in all of them
             return where
         values = ", ".join(f"{axis.key}={choice.shown}" for axis, choice in chosen)
         return f"{where}, in the member {values}"
+
+
+def _format_below_job(override: Override) -> str:
+    """Return an override of a copy as the sweep's record has it, without ``jobs.NAME``."""
+    return str(override.with_path(override.path[2:]))
 
 
 def _moved(error: ConfigError | InputError, where: str) -> Exception:
@@ -132,9 +144,8 @@ def _with_jobs(draft: RecipeDraft, names: Collection[str]) -> RecipeDraft:
     return replace(draft, jobs={name: job for name, job in draft.jobs.items() if name in names})
 
 
-def _may_name_copy(text: str, section: SweepSection, written: RecipeDraft) -> bool:
+def _may_name_copy(path: config.Path, section: SweepSection, written: RecipeDraft) -> bool:
     """Return whether an override names no job of the file, but one that ends as the name of a copy does."""
-    path = config.parse_override(text)[0]
     if path[0] != "jobs" or len(path) < 2 or path[1] in written.jobs:
         return False
     if written.benchmarks is None:  # else the section may add a job of this name to every member
@@ -143,16 +154,19 @@ def _may_name_copy(text: str, section: SweepSection, written: RecipeDraft) -> bo
     return any(f"-{label}-" in f"{path[1]}-" for label in labels)
 
 
-def _reads_copy(text: str, copies: Collection[str]) -> bool:
+def _reads_copy(override: Override, copies: Collection[str]) -> bool:
     """Return whether an override makes a job read or wait for a copy, whose name no member knows."""
-    path, value = config.parse_override(text)
-    named = value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else [value]
-    return path[2:3] in (("inputs",), ("after",)) and any(
-        str(each).partition(".")[0] in copies for each in named
-    )
+    if override.path[2:3] not in (("inputs",), ("after",)):
+        return False
+    named = override.value
+    if isinstance(named, Mapping):
+        named = named.values()
+    elif not isinstance(named, list):
+        named = [named]
+    return any(str(each).partition(".")[0] in copies for each in named)
 
 
-def _rewire(recipe: Recipe, overrides: Sequence[str], place: config.Place) -> Recipe:
+def _rewire(recipe: Recipe, overrides: Sequence[Override], place: config.Place) -> Recipe:
     """Return the merged recipe with overrides of the ``inputs`` and the ``after`` of its jobs."""
     if not overrides:
         return recipe

@@ -13,7 +13,7 @@ from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
 from tokenmill import config
-from tokenmill.config import Place
+from tokenmill.config import Override, Place, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.values import check_range
 
@@ -63,12 +63,16 @@ _OPTIONS = tuple(field.name for field in fields(SweepOptions))
 class Choice:
     """One value of a swept key."""
 
-    override: str
+    override: Override
     """The override that sets it."""
     label: str
     """Its part of a job's name. It does not depend on the other values, so names stay when more are added."""
     shown: str
     """Its text in a table."""
+
+    def __post_init__(self) -> None:
+        # A user's program may give it as text.
+        object.__setattr__(self, "override", Override.parse(self.override))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,7 +87,7 @@ class Axis:
     @property
     def path(self) -> config.Path:
         """The parts of the key."""
-        return config.parse_override(self.choices[0].override)[0]
+        return self.choices[0].override.path
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,7 +101,7 @@ class SweepSection:
     place: Place
 
 
-def overrides_of_options(options: Sequence[str]) -> list[str]:
+def overrides_of_options(options: Sequence[str]) -> list[Override]:
     """Return the overrides that the options ``--sweep KEY=A,B,C`` stand for.
 
     Commas within brackets, braces or quotes do not separate values.
@@ -122,7 +126,7 @@ def overrides_of_options(options: Sequence[str]) -> list[str]:
             fix = "give all its values in one --sweep"
             raise ConfigError("a key is swept twice", where=where, got=key, fix=fix)
         try:
-            swept[key] = [config.parse_override(f"{key}={item}")[1] for item in _split(text, where)]
+            swept[key] = [Override.parse(f"{key}={item}").value for item in _split(text, where)]
         except ConfigError as error:
             raise ConfigError(
                 error.what, where=where, expected=error.expected, got=error.got, fix=error.fix
@@ -130,7 +134,7 @@ def overrides_of_options(options: Sequence[str]) -> list[str]:
     return overrides_of_mapping(swept)
 
 
-def overrides_of_mapping(sweep: Mapping[str, Any]) -> list[str]:
+def overrides_of_mapping(sweep: Mapping[str, Any]) -> list[Override]:
     """Return the overrides that put the keys of a mapping into the section ``sweep``.
 
     >>> overrides_of_mapping({"jobs.train.config.seed": range(2), "metric": "loss"})
@@ -140,31 +144,30 @@ def overrides_of_mapping(sweep: Mapping[str, Any]) -> list[str]:
         ConfigError: a value is of a type that a recipe cannot hold.
     """
     return [
-        f"{_SECTION}.{key}={config.format_value(value, f'{_SECTION}: {key}')}" for key, value in sweep.items()
+        Override.from_value(f"{_SECTION}.{key}", value, f"{_SECTION}: {key}") for key, value in sweep.items()
     ]
 
 
 def read_section(
     values: config.Values, overrides: Sequence[str]
-) -> tuple[SweepSection | None, config.Values, list[str]]:
+) -> tuple[SweepSection | None, config.Values, list[Override]]:
     """Return a recipe's sweep, or None; and its file and its overrides without what belongs to the sweep.
 
     Raises:
         ConfigError: a key, a value or an option is wrong, or there are too many members.
     """
-    own = [text for text in overrides if config.parse_override(text)[0][0] == _SECTION]
-    others = [text for text in overrides if text not in own]
+    parsed = parse_overrides(overrides)
+    own = [each for each in parsed if each.path[0] == _SECTION]
+    others = [each for each in parsed if each.path[0] != _SECTION]
     rest = replace(values, mapping={key: item for key, item in values.mapping.items() if key != _SECTION})
     section, place = _with_overrides(values, own)
     written = {key: value for key, value in section.items() if key in _OPTIONS}
     options = config.build(SweepOptions, written, place)
     axes = tuple(_read_axis(key, section[key], place) for key in sorted(section) if key not in _OPTIONS)
     if not axes:
-        if unused := [text for text in own if config.parse_override(text)[0][-1] in written]:
+        if unused := [each for each in own if each.path[-1] in written]:
             fix = "add --sweep KEY=A,B,C"
-            raise ConfigError(
-                "an option of a sweep, but no key is swept", where=f"--set {unused[0]}", fix=fix
-            )
+            raise ConfigError("an option of a sweep, but no key is swept", where=unused[0].origin, fix=fix)
         return None, rest, others
     _check_size(axes, options, place)
     _refuse_lost_overrides(axes, others)
@@ -172,16 +175,16 @@ def read_section(
     return sweep, rest, others
 
 
-def split_by_job(override: str) -> list[str]:
+def split_by_job(override: str) -> list[Override]:
     """Return ``jobs+={…}`` as one override for each job, since some may be copies; any other as it is.
 
     >>> split_by_job("jobs+={a: {layout: gang}, b: {keep: [x]}}")
     ['jobs.a+={"layout": "gang"}', 'jobs.b+={"keep": ["x"]}']
     """
-    path, value = config.parse_override(override)
-    if path != ("jobs",) or not config.is_merge(override) or not isinstance(value, Mapping):
-        return [override]
-    return [f"jobs.{name}+={config.format_value(job, f'--set {override}')}" for name, job in value.items()]
+    whole = Override.parse(override)
+    if whole.path != ("jobs",) or not whole.is_merge or not isinstance(whole.value, Mapping):
+        return [whole]
+    return [Override.from_value(f"jobs.{name}+", job, whole.origin) for name, job in whole.value.items()]
 
 
 def short_hash(text: str) -> str:
@@ -207,7 +210,7 @@ def _split(text: str, where: str) -> list[str]:
     return [item.strip() for item in items]
 
 
-def _with_overrides(values: config.Values, overrides: Sequence[str]) -> tuple[dict[str, Any], Place]:
+def _with_overrides(values: config.Values, overrides: Sequence[Override]) -> tuple[dict[str, Any], Place]:
     """Return the section with its overrides applied, and its place.
 
     Its keys have dots in them, so an override's path below the section is one key. Null removes a key.
@@ -215,14 +218,20 @@ def _with_overrides(values: config.Values, overrides: Sequence[str]) -> tuple[di
     place = values.place.at(_SECTION)
     section = _as_mapping(values.mapping.get(_SECTION), str(place))
     origins = dict(place.origins)
-    for text in overrides:
-        path, value = config.parse_override(text)
-        key = text.partition("=")[0].strip().removeprefix(f"{_SECTION}.")
-        given = {key: value} if path[1:] else _as_mapping(value, f"--set {text}")
-        section = (section if path[1:] or config.is_merge(text) else {}) | given
-        origin = f"--set {text}"
-        if path[1:] and isinstance(value, list):
-            origin = f"--sweep {key}={','.join(_show(item) for item in value)}"
+    for override in overrides:
+        origin = override.origin
+        if len(override.path) == 1:
+            given = _as_mapping(override.value, origin)
+            if not override.is_merge:
+                section = {}
+        else:
+            key = ".".join(override.path[1:])
+            if override.is_merge:  # it is each member that merges its value
+                key += "+"
+            given = {key: override.value}
+            if isinstance(override.value, list):
+                origin = f"--sweep {key}={','.join(map(_show, override.value))}"
+        section |= given
         origins |= {(_SECTION, name): origin for name in given}
     return {key: item for key, item in section.items() if item is not None}, replace(place, origins=origins)
 
@@ -266,7 +275,7 @@ def _read_axis(key: str, values: Any, place: Place) -> Axis:
 
 
 def _build_choice(key: str, label: object, value: Any, where: str) -> Choice:
-    override = f"{key}={config.format_value(value, where)}"
+    override = Override.from_value(key, value, where)
     if label is None:
         return Choice(override=override, label=_label(key, value), shown=_show(value))
     if not _LABEL.fullmatch(str(label)):
@@ -322,14 +331,14 @@ def _check_size(axes: Sequence[Axis], options: SweepOptions, place: Place) -> No
         )
 
 
-def _refuse_lost_overrides(axes: Sequence[Axis], overrides: Sequence[str]) -> None:
+def _refuse_lost_overrides(axes: Sequence[Axis], overrides: Sequence[Override]) -> None:
     """Refuse an override of a value that the sweep replaces in every member."""
     for axis in axes:
-        for text in () if axis.key.endswith("+") else overrides:
-            if config.parse_override(text)[0][: len(axis.path)] == axis.path:
+        for override in () if axis.key.endswith("+") else overrides:
+            if override.path[: len(axis.path)] == axis.path:
                 raise ConfigError(
                     "a key is both set and swept",
-                    where=f"--set {text}",
+                    where=override.origin,
                     got=f"{axis.key}, swept by {axis.origin}",
                     fix=f"leave the override out, or end the sweep of this key: --set sweep.{axis.key}=null",
                 )
