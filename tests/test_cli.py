@@ -11,6 +11,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from tokenmill import cli
+from tokenmill.installer import extra_hint
 
 RECIPES = Path(__file__).parent / "support"
 ROOT = Path(__file__).parents[1]
@@ -456,7 +457,7 @@ def test_a_command_whose_package_is_missing_names_the_extra():
     )
     assert done.returncode == 1
     assert done.stderr.startswith("error: the package numba is not installed")
-    assert done.stderr.endswith("fix: pip install 'tokenmill[data]'\n")
+    assert done.stderr.endswith(f"fix: {extra_hint('data')}\n")
 
 
 def test_a_run_that_lacks_a_package_says_so_before_it_begins(tmp_path):
@@ -471,7 +472,7 @@ def test_a_run_that_lacks_a_package_says_so_before_it_begins(tmp_path):
     )
     assert done.returncode == 1
     assert "error: the package torch is not installed\n  where: jobs.size, " in done.stderr
-    assert done.stderr.endswith("fix: pip install 'tokenmill[train]'\n")
+    assert done.stderr.endswith(f"fix: {extra_hint('train')}\n")
     assert not (tmp_path / "run" / "jobs").exists()
 
 

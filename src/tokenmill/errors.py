@@ -28,6 +28,8 @@ A message says what happened, where, what was expected against what was found, a
 
 from typing import Any, Literal
 
+from tokenmill.installer import extra_hint
+
 __all__ = [
     "ConfigError",
     "ContextLengthError",
@@ -114,7 +116,7 @@ class MissingExtraError(TokenmillError):
         return cls(
             f"the package {package} is not installed",
             where=purpose,
-            fix=f"pip install 'tokenmill[{extra}]'",
+            fix=extra_hint(extra),
         )
 
 

@@ -33,6 +33,7 @@ from typing import Any, TypeVar, cast
 
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, MissingExtraError
+from tokenmill.installer import install_hint
 
 __all__ = [
     "ByName",
@@ -508,7 +509,7 @@ def missing_package(package: str, entry: str) -> MissingExtraError:
         if match and match[1].replace("-", "_").lower() == _PROVIDERS.get(module, module):
             return MissingExtraError.of(package, match[2], entry)
     return MissingExtraError(
-        f"the package {package} is not installed", where=entry, fix=f"pip install {package}"
+        f"the package {package} is not installed", where=entry, fix=install_hint(package)
     )
 
 

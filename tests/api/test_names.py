@@ -17,6 +17,7 @@ from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.api.running import RunKeywords
+from tokenmill.installer import extra_hint
 
 PROGRAM = """
 import sys
@@ -35,7 +36,7 @@ except tokenmill.TokenmillError as error:
 
 def test_the_import_loads_nothing_and_only_a_model_needs_torch():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=False)
-    expected = ["tokenmill tokenmill.moved", "", "MissingExtraError pip install 'tokenmill[train]'"]
+    expected = ["tokenmill tokenmill.moved", "", f"MissingExtraError {extra_hint('train')}"]
     assert done.stdout.splitlines() == expected, done.stderr
 
 

@@ -160,7 +160,7 @@ def test_a_model_of_the_hub_needs_the_network_once(hub, monkeypatch) -> None:
         ("plain --suite piqa", "--tasks piqa"),
         ("plain --tasks base", "--suite base"),
         ("plain --tasks helaswag", "did you mean 'hellaswag'"),
-        ("plain --tasks ifeval", "after pip install 'tokenmill[harness]'"),
+        ("plain --tasks ifeval", "pip install 'tokenmill[harness]'"),
         ("plain --skip pika", "did you mean 'piqa'"),
         ("plain --suite base", "--allow-code, or without: --skip humaneval_plus,mbpp_plus"),
         ("chat plain --suite instruct --allow-code --max-new-tokens 8", "no chat template, which the suite"),

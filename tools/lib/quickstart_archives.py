@@ -1,4 +1,4 @@
-"""Archives of the package index: obtained once by pip, checked by checksum, kept in a cache folder."""
+"""Archives of the package index: obtained once, checked by checksum, kept in a cache folder."""
 
 import contextlib
 import os
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from lib.quickstart_progress import Stage
 
-from tokenmill.data.trained.package_index import FIX, Archive, download, obtain_archive
+from tokenmill.data.trained.package_index import FIX, Archive, obtain_archive
 from tokenmill.errors import InputError, StorageError
 
 __all__ = ["Archive", "check_space", "obtain"]
@@ -33,7 +33,7 @@ def obtain(archives: Sequence[Archive], folder: Path) -> list[Path]:
         waiting, num_bytes = set(started), 0
         while waiting:
             done = len(started) - len(waiting)
-            num_bytes = max(num_bytes, _size(archives, folder))  # pip leaves its copy at the end
+            num_bytes = max(num_bytes, _size(archives, folder))  # a retry begins its file anew
             stage.update(f"download: {done} of {len(started)} archives, {num_bytes / 1e6:.0f} MB")
             _, waiting = wait(waiting, timeout=1, return_when=FIRST_COMPLETED)
         return [future.result() for future in started]
@@ -66,13 +66,8 @@ def check_space(folder: Path) -> None:
 
 def _obtain_one(archive: Archive, folder: Path) -> Path:
     try:
-        return obtain_archive(archive, folder, download=_download)
+        return obtain_archive(archive, folder)
     except InputError as error:
         fix = f"{FIX}; what is here is kept. Or give input of your own: tools/quickstart --input PATH"
         fields = {"where": error.where, "expected": error.expected, "got": error.got}
         raise InputError(error.what, **fields, fix=fix) from error
-
-
-def _download(archive: Archive, scratch: Path) -> None:
-    # the file grows in the scratch folder, so that its size can be shown
-    download(archive, scratch, {**os.environ, "TMPDIR": str(scratch)})

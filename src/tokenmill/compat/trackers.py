@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, MissingExtraError
+from tokenmill.installer import install_hint
 from tokenmill.telemetry import Number, Tracker
 
 __all__ = ["Rows", "TrackerKind", "Trackers", "open_trackers"]
@@ -118,5 +119,5 @@ def _import_tracker(module: str, package: str) -> Any:
         return importlib.import_module(module)
     except ImportError as error:
         raise MissingExtraError(
-            f"the tracker {package} is not installed", where="trackers", fix=f"pip install {package}"
+            f"the tracker {package} is not installed", where="trackers", fix=install_hint(package)
         ) from error

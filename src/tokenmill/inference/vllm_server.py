@@ -48,7 +48,10 @@ _SHORT_FOLDER = "/tmp"  # noqa: S108 - a private folder is made in it
 _TAIL_BYTES = 8_000_000
 _MAX_LOGGED_LINES = 400
 _HEALTH_SECONDS = 10.0
-_VERSION_FIX = f"use the version that tokenmill is checked against: pip install vllm=={CHECKED_VERSION}"
+# vLLM has an environment of its own, whose installer is unknown here.
+_VERSION_FIX = (
+    f"install vllm=={CHECKED_VERSION}, which tokenmill is checked against, in the environment of vLLM"
+)
 
 
 @dataclass(frozen=True, kw_only=True)

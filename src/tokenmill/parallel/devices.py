@@ -6,6 +6,7 @@ from collections.abc import Iterator
 import torch
 
 from tokenmill.errors import ConfigError
+from tokenmill.installer import install_hint
 
 __all__ = [
     "DTYPES",
@@ -65,7 +66,7 @@ def install_command() -> str:
     """Command that installs this torch for CUDA 12, which drivers from 525 on support, and V100s too."""
     # with the suffix, since pip takes any installed build of the same version for the right one
     version = str(torch.__version__).partition("+")[0]
-    return f"pip install torch=={version}+cu126 --index-url https://download.pytorch.org/whl/cu126"
+    return install_hint(f"torch=={version}+cu126", "--index-url", "https://download.pytorch.org/whl/cu126")
 
 
 def choose_dtype(name: str, device: torch.device) -> torch.dtype:

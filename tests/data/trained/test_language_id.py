@@ -79,7 +79,7 @@ def test_without_it_a_warning_is_logged_and_languages_are_unknown(caplog: pytest
     assert block.tally.events == {"found/unknown": 1}
     place = Place("recipe", ("jobs", "a", "config", "blocks", "1"))
     with pytest.raises(
-        InputError, match=r"pip config list[\s\S]*--set jobs\.a\.config\.blocks\.1\.model_path=FILE"
+        InputError, match=r"PIP_INDEX_URL[\s\S]*--set jobs\.a\.config\.blocks\.1\.model_path=FILE"
     ):
         LanguageConfig(languages=("en",)).check_files(place)
 

@@ -1,23 +1,34 @@
-"""Files of the Python package index: downloaded by pip from its configured index, checked by SHA-256."""
+"""Files of the Python package index: downloaded from the user's indexes, checked by SHA-256."""
 
 import contextlib
 import errno
+import http.client
 import os
+import re
 import subprocess
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from http import HTTPStatus
 from pathlib import Path
+from urllib.error import HTTPError
 
 from tokenmill import storage
 from tokenmill.child_python import python_command
+from tokenmill.data.trained.index_client import copy_listed_file, without_login
+from tokenmill.data.trained.index_settings import IndexSettings, read_index_settings
+from tokenmill.environment import variables
 from tokenmill.errors import InputError, StorageError, TokenmillError
+from tokenmill.object_store.retries import Backoff
 
 __all__: list[str] = []
 
 WHEEL_PLATFORM = ("--python-version", "3.11", "--platform", "manylinux2014_x86_64", "--platform", "any")
 """The same wheel on every machine: it is read, never installed."""
-FIX = "check the network and pip's index (`pip config list`) and run again"
+FIX = "check the network and the index (PIP_INDEX_URL or pip.conf; UV_DEFAULT_INDEX or uv.toml) and run again"
+_MAX_TRIES = 3
+_BACKOFF = Backoff(first_seconds=0.5, max_seconds=2.0, factor=2.0, jitter=(1.0, 1.5))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,27 +50,75 @@ class Archive:
 
 
 def download(archive: Archive, folder: Path, environment: Mapping[str, str] | None = None) -> None:
-    """Download an archive to a folder with pip; ``environment`` defaults to that of this process.
+    """Download an archive to a folder from the first place that has it with the right checksum.
+
+    ``environment`` has the installers' variables, and defaults to that of this process.
 
     Raises:
         InputError: no network, no such file, or a wrong checksum.
     """
+    settings = read_index_settings(variables() if environment is None else environment)
+    name = re.sub(r"[-_.]+", "-", archive.package).lower()
+    target = folder / archive.file
+    problems = []
+    wrong_checksum = ""
+    needs_login = False
+    for page in [*settings.links, *(f"{index.rstrip('/')}/{name}/" for index in settings.indexes)]:
+        error = _try_page(page, target, settings)
+        if error is None:
+            checksum = storage.sha256_of(str(target))
+            if checksum == archive.sha256:
+                return
+            wrong_checksum = checksum
+        elif isinstance(error, ValueError | http.client.InvalidURL):  # any part of it may be a password
+            problems.append("the address of an index or of its proxy is malformed")
+        else:
+            problems.append(f"{without_login(page)}: {error}")
+            needs_login |= isinstance(error, HTTPError) and error.code == HTTPStatus.UNAUTHORIZED
+        target.unlink(missing_ok=True)
+    if wrong_checksum:
+        raise _failure(archive, "has a wrong checksum", wrong_checksum, archive.sha256)
+    if not (needs_login and _download_with_pip(archive, folder, environment)):
+        raise _failure(archive, "could not be downloaded", "; ".join(problems) or "indexes are turned off")
+
+
+def _try_page(page: str, target: Path, settings: IndexSettings) -> Exception | None:
+    """Copy a file that a page lists, repeating what may succeed later; returns the last error, if any."""
+    num_tries = 0
+    while True:
+        num_tries += 1
+        try:
+            copy_listed_file(page, target, settings)
+        except (OSError, http.client.HTTPException, ValueError) as error:
+            if getattr(error, "errno", None) == errno.ENOSPC:
+                raise
+            if isinstance(error, HTTPError):
+                error.close()
+            if num_tries == _MAX_TRIES or not _is_transient(error):
+                return error
+        else:
+            return None
+        time.sleep(_BACKOFF.pause_seconds(num_tries))
+
+
+def _is_transient(error: Exception) -> bool:
+    if isinstance(error, HTTPError):
+        return error.code >= HTTPStatus.INTERNAL_SERVER_ERROR or error.code == HTTPStatus.TOO_MANY_REQUESTS
+    cause = getattr(error, "reason", error)
+    return isinstance(cause, ConnectionResetError | TimeoutError | http.client.IncompleteRead)
+
+
+def _download_with_pip(archive: Archive, folder: Path, environment: Mapping[str, str] | None) -> bool:
+    """Return whether pip, if there is one, gets an archive: it can also take a login from a keyring."""
     requirements = folder / "requirements.txt"
     requirements.write_text(f"{archive.package}=={archive.version} --hash=sha256:{archive.sha256}\n")
     kind = ["--only-binary", ":all:", *WHEEL_PLATFORM] if archive.is_wheel else ["--no-binary", ":all:"]
     command = python_command("-m", "pip", "download", "--quiet", "--no-deps", "--no-build-isolation")
     command += ["--require-hashes", "--dest", str(folder), *kind, "--requirement", str(requirements)]
-    process = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
-    if process.returncode == 0:
-        return
-    lines = [line.strip() for line in process.stderr.splitlines() if line.strip()]
-    if "DO NOT MATCH THE HASHES" in process.stderr:
-        got = next((line for line in reversed(lines) if line.startswith("Got")), "another checksum")
-        raise _failure(archive, "has a wrong checksum", got.removeprefix("Got").strip(), archive.sha256)
-    errors = (
-        [line for line in lines if line.startswith("ERROR")] or lines or [f"exit code {process.returncode}"]
+    done = subprocess.run(
+        command, stdin=subprocess.DEVNULL, capture_output=True, env=environment, check=False
     )
-    raise _failure(archive, "could not be downloaded", errors[0])
+    return done.returncode == 0
 
 
 def obtain_archive(

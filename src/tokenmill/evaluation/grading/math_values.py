@@ -20,6 +20,7 @@ from pathlib import Path
 
 from tokenmill.child_python import python_command
 from tokenmill.errors import MissingExtraError, TokenmillError
+from tokenmill.installer import install_hint
 
 __all__ = ["MAX_CPU_SECONDS", "check_installed", "compare_values"]
 
@@ -104,7 +105,7 @@ class _Worker:
             raise TokenmillError(
                 "math-verify does not start",
                 where=" ".join(command),
-                fix="see its error above; pip install --upgrade 'math-verify[antlr4_13_2]'",
+                fix=f"see its error above; {install_hint('--upgrade', 'math-verify[antlr4_13_2]')}",
             )
 
     def close(self) -> None:

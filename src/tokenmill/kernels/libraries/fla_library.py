@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from tokenmill.installer import extra_hint
 from tokenmill.kernels.jit import triton_obstacle, use_triton
 from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
@@ -80,8 +81,8 @@ def _load() -> bool:
     except Exception as error:  # it is missing, or does not suit this torch or Triton
         _log.warning(
             "warning: the scans of Gated DeltaNet and Mamba-2 are several times slower without fla-core "
-            "(%s: %s); to get its kernels: pip install 'tokenmill[fla]'",
-            *(type(error).__name__, error),
+            "(%s: %s); to get its kernels: %s",
+            *(type(error).__name__, error, extra_hint("fla")),
         )
         return False
     return True

@@ -16,6 +16,7 @@ from tokenmill.executors.planning.estimate import (
     problem_text,
 )
 from tokenmill.executors.planning.hardware import Hardware
+from tokenmill.installer import extra_hint
 from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning import sizing
@@ -312,7 +313,7 @@ class _Estimator:
         notes = []
         per_node = self._hardware.devices_per_node
         if layout.model.mamba or layout.model.delta_net:
-            notes.append("assumes fla-core: pip install 'tokenmill[fla]'")
+            notes.append(f"assumes fla-core: {extra_hint('fla')}")
         for axis, (size, stride) in strides(layout).items():
             if axis in ("tp", "ep") and size > 1 and size * stride > per_node:
                 notes.append(

@@ -13,6 +13,7 @@ from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.executors.job import Job
 from tokenmill.executors.planning.tracking import TrackerKind, TrackingConfig
 from tokenmill.executors.record.files import locate_run_file
+from tokenmill.installer import install_hint
 from tokenmill.values import build
 
 __all__ = ["TrackerTarget", "check_destination", "check_package", "find_target", "own_trackers"]
@@ -87,7 +88,7 @@ def check_package(kind: TrackerKind) -> None:
     if not is_installed:
         bound = "~=0.47.0" if kind == "trackio" else ""  # its last step is read from a private attribute
         raise MissingExtraError(
-            f"the tracker {kind} is not installed", where="trackers", fix=f"pip install {kind}{bound}"
+            f"the tracker {kind} is not installed", where="trackers", fix=install_hint(kind + bound)
         )
 
 

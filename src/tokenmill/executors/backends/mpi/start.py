@@ -15,6 +15,7 @@ from tokenmill.child_python import python_command, same_path_command
 from tokenmill.errors import MissingExtraError, SubmissionError
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch
+from tokenmill.installer import extra_hint
 
 __all__ = ["MpiLauncher"]
 
@@ -75,7 +76,7 @@ def library_of(version: str) -> str:
         where="mpi4py",
         expected=" or ".join(PMI),
         got=version.strip().partition("\n")[0] or "nothing",
-        fix="pip install 'tokenmill[mpi]' brings MPICH",
+        fix=f"{extra_hint('mpi')} brings MPICH",
     )
 
 
@@ -107,7 +108,7 @@ def _output_of(command: Sequence[str], purpose: str) -> str:
         raise SubmissionError(
             f"cannot {purpose}",
             got=" ".join(done.stderr.split()[-40:]) or f"exit code {done.returncode}",
-            fix="pip install 'tokenmill[mpi]', or load an MPI library that mpi4py finds",
+            fix=f"{extra_hint('mpi')}, or load an MPI library that mpi4py finds",
         )
     return done.stdout + done.stderr  # srun lists on stderr
 
@@ -134,7 +135,7 @@ def find_launcher(*, allocated: bool) -> MpiLauncher:
         raise SubmissionError(
             "mpiexec is not on PATH",
             expected=f"mpiexec of {library}",
-            fix="pip install 'tokenmill[mpi]', or load the cluster's MPI",
+            fix=f"{extra_hint('mpi')}, or load the cluster's MPI",
         )
     return MpiLauncher(program=program, library=library)
 

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from tokenmill.errors import GangError, WorldError
 from tokenmill.executors.backends.mpi.start import PMI, start_fix
 from tokenmill.executors.gangs.world import Bytes, TaskWorld, timeout_error
+from tokenmill.installer import extra_hint
 
 __all__: list[str] = []
 
@@ -114,7 +115,7 @@ def check_world(
             where=where,
             expected="MPI_THREAD_MULTIPLE",
             got=library,
-            fix="use an MPI library built with threads; pip install 'tokenmill[mpi]' brings one",
+            fix=f"use an MPI library built with threads; {extra_hint('mpi')} brings one",
         )
     if sorted(ranks) == list(range(wanted)) and total == wanted:
         return

@@ -1,0 +1,154 @@
+"""A client of package indexes: it finds a file on a page of links (PEP 503) or in a folder, and copies it.
+
+The client of ``object_store`` does not serve here, since an index has its own login, certificates and proxy.
+"""
+
+import base64
+import contextlib
+import http.client
+import importlib
+import netrc
+import os
+import shutil
+import ssl
+import urllib.request
+from html.parser import HTMLParser
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urldefrag, urljoin, urlsplit
+
+from tokenmill.data.trained.index_settings import IndexSettings
+from tokenmill.environment import variable
+
+__all__: list[str] = []
+
+_TIMEOUT_SECONDS = 15.0
+"""Time for the page of a package, as in pip; a firewall may drop the packets of a node."""
+_FILE_TIMEOUT_SECONDS = 180.0
+"""A mirror may fetch the whole file before it sends the first byte."""
+
+
+def copy_listed_file(page: str, target: Path, settings: IndexSettings) -> None:
+    """Copy the file with the name of ``target`` that a page or a local folder lists.
+
+    Raises:
+        FileNotFoundError: it lists no such file.
+        OSError, HTTPException, ValueError: a request fails, or an address is malformed.
+    """
+    proxies = dict.fromkeys(("http", "https"), settings.proxy) if settings.proxy else None
+    opener = urllib.request.OpenerDirector()
+    handlers = [
+        urllib.request.ProxyHandler(proxies),
+        urllib.request.HTTPHandler(),
+        urllib.request.HTTPRedirectHandler(),
+        urllib.request.HTTPErrorProcessor(),
+        urllib.request.HTTPDefaultErrorHandler(),
+        urllib.request.UnknownHandler(),
+        _IndexHandler(page, settings),
+    ]
+    if page.startswith("file:"):  # a server's page may not name local files
+        handlers.append(urllib.request.FileHandler())
+    for handler in handlers:
+        opener.add_handler(handler)
+    opener.addheaders = [("User-Agent", "tokenmill"), ("Accept", "text/html, */*;q=0.1")]
+    url = _find_link(opener, without_login(page), target.name)
+    with opener.open(url, timeout=_FILE_TIMEOUT_SECONDS) as response, target.open("wb") as file:
+        shutil.copyfileobj(response, file)
+        if getattr(response, "length", 0):
+            raise http.client.IncompleteRead(b"", response.length)
+
+
+def without_login(url: str) -> str:
+    """Return a URL without its user and password.
+
+    >>> without_login("https://me:secret@example.org/simple/")
+    'https://example.org/simple/'
+    """
+    scheme, separator, rest = url.partition("://")
+    host, slash, path = rest.partition("/")
+    return scheme + separator + host.rpartition("@")[2] + slash + path
+
+
+def _find_link(opener: urllib.request.OpenerDirector, page: str, name: str) -> str:
+    if page.startswith("file:"):
+        path = Path(unquote(urlsplit(page).path))
+        for file in (path / name, path):
+            if file.name == name and file.is_file():
+                return file.as_uri()
+        if path.is_dir():
+            path /= "index.html"
+        if not path.exists():
+            raise FileNotFoundError("no such file")
+        page = path.as_uri()
+    with opener.open(page, timeout=_TIMEOUT_SECONDS) as response:
+        links = _LinkParser(page if page.startswith("file:") else response.url)
+        links.feed(response.read().decode(errors="replace"))
+    for url in links.urls:
+        if unquote(urlsplit(url).path).rpartition("/")[2] == name:
+            return without_login(url)
+    raise FileNotFoundError("no such file")
+
+
+class _LinkParser(HTMLParser):
+    """Collects the absolute addresses of a page's links."""
+
+    def __init__(self, base: str) -> None:
+        super().__init__()
+        self._base = base
+        self.urls: list[str] = []
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        url = urldefrag(urljoin(self._base, dict(attrs).get("href"))).url
+        if tag == "base":
+            self._base = url
+        elif tag == "a":
+            self.urls.append(url)
+
+
+class _IndexHandler(urllib.request.AbstractHTTPHandler):
+    """Chooses login and certificates for each request anew, since a link or a redirect may leave the host."""
+
+    def __init__(self, page: str, settings: IndexSettings) -> None:
+        super().__init__()
+        self._page = page
+        self._settings = settings
+
+    def http_request(self, request: urllib.request.Request) -> urllib.request.Request:
+        login = self._find_login(request.full_url)
+        if login:
+            request.add_unredirected_header(
+                "Authorization", f"Basic {base64.b64encode(login.encode()).decode()}"
+            )
+        return self.do_request_(request)
+
+    https_request = http_request
+
+    def _find_login(self, url: str) -> str:
+        page = urlsplit(self._page)
+        asked = urlsplit(url)
+        is_same_origin = (page.scheme, page.hostname, page.port) == (asked.scheme, asked.hostname, asked.port)
+        if is_same_origin and page.username is not None:
+            return unquote(f"{page.username}:{page.password or ''}")
+        with contextlib.suppress(OSError, netrc.NetrcParseError):  # a server that needs it then answers 401
+            logins = netrc.netrc(variable("NETRC") or Path.home() / ".netrc")
+            found = logins.authenticators(asked.hostname or "")
+            if found:
+                return f"{found[0]}:{found[2]}"
+        return ""
+
+    def https_open(self, request: urllib.request.Request) -> Any:
+        settings = self._settings
+        context = ssl.create_default_context()
+        with contextlib.suppress(ImportError):  # python.org's Python for macOS comes without certificates
+            context.load_verify_locations(importlib.import_module("certifi").where())
+        if os.path.isdir(settings.certificates):
+            context.load_verify_locations(capath=settings.certificates)
+        elif settings.certificates:
+            context.load_verify_locations(settings.certificates)
+        if settings.client_certificate:
+            context.load_cert_chain(settings.client_certificate)
+        asked = urlsplit(request.full_url)
+        if asked.hostname in settings.trusted_hosts or asked.netloc in settings.trusted_hosts:
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
+        return self.do_open(http.client.HTTPSConnection, request, context=context)

@@ -1,0 +1,228 @@
+"""The package indexes that the user has configured for pip or uv, read without either program.
+
+Sources: pip's ``configuration.py``; docs.astral.sh/uv/concepts/configuration-files.
+"""
+
+import configparser
+import os
+import re
+import sys
+import tomllib
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from tokenmill import system
+from tokenmill.errors import InputError
+
+__all__: list[str] = []
+
+PYPI = "https://pypi.org/simple"
+_SYSTEM_FOLDER = Path("/etc")
+
+
+@dataclass(frozen=True, kw_only=True)
+class IndexSettings:
+    """The places that have packages, as URLs, and the options of a connection to them."""
+
+    links: list[str]
+    """Folders and pages with the files of any package: ``find-links``."""
+    indexes: list[str]
+    """Indexes with a page for each package."""
+    allows_pypi: bool
+    """False if the user has replaced the default index, or turned indexes off."""
+    trusted_hosts: list[str] = field(default_factory=list)
+    """Hosts whose certificate is not checked."""
+    certificates: str = ""
+    client_certificate: str = ""
+    proxy: str = ""
+
+
+def read_index_settings(variables: Mapping[str, str]) -> IndexSettings:
+    """Return the settings of both installers; a file's checksum makes it the same from any of their places.
+
+    Raises:
+        InputError: a file of settings is malformed.
+    """
+    uv = _read_uv(variables)
+    pip = _read_pip(variables)
+    indexes = uv.indexes + pip.indexes
+    allows_pypi = uv.allows_pypi and pip.allows_pypi
+    if allows_pypi:
+        indexes.append(PYPI)
+    return IndexSettings(
+        links=list(dict.fromkeys(uv.links + pip.links)),
+        indexes=list(dict.fromkeys(indexes)),
+        allows_pypi=allows_pypi,
+        trusted_hosts=uv.trusted_hosts + pip.trusted_hosts,
+        certificates=pip.certificates,
+        client_certificate=pip.client_certificate or uv.client_certificate,
+        proxy=pip.proxy,
+    )
+
+
+def _read_pip(variables: Mapping[str, str]) -> IndexSettings:
+    parser = configparser.RawConfigParser()
+    for path in _list_pip_files(variables):
+        try:
+            parser.read(path, encoding="utf-8-sig")
+        except (configparser.Error, UnicodeError) as error:
+            raise _malformed(path, error) from None
+    sections = filter(parser.has_section, ("global", "install", "download"))
+    pairs = [pair for section in sections for pair in parser.items(section)]
+    pairs += [
+        (name.removeprefix("PIP_"), value) for name, value in variables.items() if name.startswith("PIP_")
+    ]
+    values = {name.lower().replace("_", "-").removeprefix("--"): value for name, value in pairs if value}
+    indexes = [*values.get("index-url", "").split(), *values.get("extra-index-url", "").split()]
+    is_off = _is_true(values.get("no-index"))
+    bundle = variables.get("REQUESTS_CA_BUNDLE") or variables.get("CURL_CA_BUNDLE", "")
+    return IndexSettings(
+        links=[_to_url(place) for place in values.get("find-links", "").split()],
+        indexes=[] if is_off else [_to_url(place) for place in indexes],
+        allows_pypi=not is_off and "index-url" not in values,
+        trusted_hosts=values.get("trusted-host", "").split(),
+        certificates=os.path.expanduser(values.get("cert", bundle)),
+        client_certificate=os.path.expanduser(values.get("client-cert", "")),
+        proxy=values.get("proxy", ""),
+    )
+
+
+def _list_pip_files(variables: Mapping[str, str]) -> list[Path]:
+    """Return pip's files of settings; a later one overrides an earlier one."""
+    named = variables.get("PIP_CONFIG_FILE", "")
+    if named == os.devnull:
+        return []
+    folders = [*(folder / "pip" for folder in _shared_folders(variables)), _SYSTEM_FOLDER]
+    own = [Path.home() / ".pip", _user_folder(variables) / "pip"]
+    if system.IS_MACOS:
+        folders.append(Path("/Library/Application Support/pip"))
+        own.append(Path.home() / "Library/Application Support/pip")
+    if not os.path.exists(named):
+        folders += own
+    paths = [folder / "pip.conf" for folder in (*folders, Path(sys.prefix))]
+    return [*paths, Path(named)] if named else paths
+
+
+def _read_uv(variables: Mapping[str, str]) -> IndexSettings:
+    links: list[str] = []
+    extras: list[str] = []
+    defaults: list[str] = []
+    hosts: list[str] = []
+    merged: dict[str, Any] = {}
+    for folder, table in [(Path(), _read_uv_variables(variables)), *_read_uv_files(variables)]:
+        merged = table | merged
+        for index in table.get("index", []):
+            # An explicit index serves only the packages that are pinned to it.
+            url = "" if index.get("explicit") else _with_login(index, folder, variables)
+            if index.get("format") == "flat":
+                links.append(url)
+                url = ""
+            (defaults if index.get("default") else extras).append(url)
+        if table.get("index-url"):
+            defaults.append(_to_url(table["index-url"], folder))
+        extras += [_to_url(place, folder) for place in table.get("extra-index-url", [])]
+        links += [_to_url(place, folder) for place in table.get("find-links", []) if place]
+        hosts += [host.rpartition("://")[2].rstrip("/") for host in table.get("allow-insecure-host", [])]
+    is_off = merged.get("no-index") or _is_true(variables.get("UV_OFFLINE", merged.get("offline")))
+    return IndexSettings(
+        links=list(filter(None, links)),
+        indexes=[] if is_off else list(filter(None, extras + defaults[:1])),
+        allows_pypi=not is_off and not defaults,
+        trusted_hosts=hosts,
+        client_certificate=variables.get("SSL_CLIENT_CERT", ""),
+    )
+
+
+def _read_uv_variables(variables: Mapping[str, str]) -> dict[str, Any]:
+    """Return uv's variables with the keys of a ``uv.toml``."""
+    indexes = []
+    for name in ("UV_INDEX", "UV_DEFAULT_INDEX"):
+        for text in variables.get(name, "").split():
+            named = re.fullmatch(r"(?P<name>[\w.-]+)=(?P<url>.+)", text)
+            index = named.groupdict() if named else {"url": text}
+            indexes.append({**index, "default": name == "UV_DEFAULT_INDEX"})
+    return {
+        "index": indexes,
+        "index-url": variables.get("UV_INDEX_URL", ""),
+        "extra-index-url": variables.get("UV_EXTRA_INDEX_URL", "").split(),
+        "find-links": variables.get("UV_FIND_LINKS", "").split(","),
+        "allow-insecure-host": variables.get("UV_INSECURE_HOST", "").split(),
+    }
+
+
+def _read_uv_files(variables: Mapping[str, str]) -> Iterator[tuple[Path, dict[str, Any]]]:
+    """Yield the folder and the tables of uv's files; an earlier table overrides a later one."""
+    if variables.get("UV_CONFIG_FILE"):
+        levels = [[Path(variables["UV_CONFIG_FILE"])]]
+    elif _is_true(variables.get("UV_NO_CONFIG")):
+        levels = []
+    else:
+        # uv searches from the working folder. That may be another user's, whose file must not direct our
+        # requests; the project of an environment is the folder that holds it.
+        levels = [
+            [folder / name for folder in Path(sys.prefix).parents for name in ("uv.toml", "pyproject.toml")],
+            [_user_folder(variables) / "uv/uv.toml"],
+            [folder / "uv/uv.toml" for folder in (*_shared_folders(variables), _SYSTEM_FOLDER)],
+        ]
+    for paths in levels:
+        for path in paths:
+            table = _read_uv_table(path)
+            if table is not None:
+                yield path.parent, table.get("pip", {})
+                yield path.parent, table
+                break
+
+
+def _read_uv_table(path: Path) -> dict[str, Any] | None:
+    try:
+        table = tomllib.loads(path.read_text(encoding="utf-8-sig"))
+    except OSError:
+        return None
+    except ValueError as error:
+        raise _malformed(path, error) from None
+    found = table.get("tool", {}).get("uv") if path.name == "pyproject.toml" else table
+    if found and not all(isinstance(index, dict) and "url" in index for index in found.get("index", [])):
+        raise InputError("an index of uv has no url", where=str(path), fix=f"give [[index]] a url in {path}")
+    return found
+
+
+def _with_login(index: Mapping[str, Any], folder: Path, variables: Mapping[str, str]) -> str:
+    """Return the URL of an index of uv, with the user and password that variables give for its name."""
+    url = _to_url(index["url"], folder)
+    name = re.sub(r"\W", "_", index.get("name", "")).upper()
+    login = [
+        quote(variables.get(f"UV_INDEX_{name}_{part}", ""), safe="") for part in ("USERNAME", "PASSWORD")
+    ]
+    if not any(login):
+        return url
+    return re.sub(r"^(https?://)([^/]*@)?", rf"\g<1>{':'.join(login)}@", url)
+
+
+def _user_folder(variables: Mapping[str, str]) -> Path:
+    return Path(variables.get("XDG_CONFIG_HOME") or Path.home() / ".config")
+
+
+def _shared_folders(variables: Mapping[str, str]) -> list[Path]:
+    folders = variables.get("XDG_CONFIG_DIRS") or str(_SYSTEM_FOLDER / "xdg")
+    return [Path(folder) for folder in folders.split(os.pathsep) if folder]
+
+
+def _to_url(place: str, folder: Path = Path()) -> str:
+    if "://" in place or place.startswith("file:"):
+        return place
+    return (folder / os.path.expanduser(place)).absolute().as_uri()
+
+
+def _is_true(value: object) -> bool:
+    return str(value).lower() in ("1", "true", "t", "yes", "y", "on")
+
+
+def _malformed(path: Path, error: Exception) -> InputError:
+    # A parser's message quotes the line, which may hold a password.
+    got = type(error).__name__
+    return InputError(
+        "the settings of an installer are malformed", where=str(path), got=got, fix=f"correct {path}"
+    )

@@ -1,0 +1,56 @@
+"""Commands that install packages into the environment of this process, for the fixes of errors.
+
+An environment of uv has no pip, and the ``pip`` on ``PATH`` may belong to another Python. tokenmill is not
+on PyPI, so a command names it only where the installed one, or its source, answers for that name.
+"""
+
+import importlib.util
+import json
+import os
+import shlex
+import sys
+
+__all__: list[str] = []
+
+
+def install_hint(*arguments: str) -> str:
+    """Return the shell command that gives these arguments to ``pip install``, or to uv's."""
+    import shutil
+
+    install = shlex.join(["pip", "install", *arguments])
+    python = shlex.quote(sys.executable)
+    has_pip = importlib.util.find_spec("pip") is not None
+    has_uv = shutil.which("uv") is not None
+    is_by_uv = _read_metadata("INSTALLER").strip() == "uv"
+    if has_pip and not (is_by_uv and has_uv):
+        is_on_path = os.path.dirname(shutil.which("pip") or "") == os.path.dirname(sys.executable)
+        return install if is_on_path else f"{python} -m {install}"
+    if is_by_uv or has_uv:  # a task's PATH may lack the uv that its user has
+        return f"uv {install} --python {python}"
+    return f"{python} -m ensurepip && {python} -m {install}"
+
+
+def extra_hint(extra: str) -> str:
+    """Return the command that adds an extra of tokenmill."""
+    if _read_metadata("METADATA") or _read_metadata("PKG-INFO"):
+        return install_hint(f"tokenmill[{extra}]")
+    return f"in a checkout of tokenmill: {install_hint(f'.[{extra}]')}"
+
+
+def upgrade_hint() -> str:
+    """Return the way to a later tokenmill, from the source that the installer has recorded (PEP 610)."""
+    source = json.loads(_read_metadata("direct_url.json") or "{}")
+    if "vcs_info" in source:
+        return install_hint("--upgrade", f"tokenmill @ {source['vcs_info']['vcs']}+{source['url']}")
+    if "dir_info" in source:
+        flags = ["-e"] if source["dir_info"].get("editable") else []
+        return f"update the checkout, then: {install_hint(*flags, source['url'])}"
+    return f"with the wheel of a later tokenmill: {install_hint('WHEEL')}"
+
+
+def _read_metadata(name: str) -> str:
+    """Return a file of tokenmill's metadata; empty if there is none, as in a copied package."""
+    import importlib.metadata
+
+    texts = (found.read_text(name) for found in importlib.metadata.distributions(name="tokenmill"))
+    return next(filter(None, texts), "")
