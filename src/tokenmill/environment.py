@@ -4,11 +4,13 @@ import os
 import sys
 from collections.abc import Iterable, Mapping
 
+from tokenmill.system import LOOPBACK_INTERFACE
+
 __all__ = ["NETWORK_INTERFACE", "set_defaults", "use_utf8", "user_variable", "variable"]
 
 NETWORK_INTERFACE = "TOKENMILL_NETWORK_INTERFACE"
 """Variable that names the interface over which the ranks of a gang connect."""
-LOOPBACK_SOCKETS = {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "=lo"}
+LOOPBACK_SOCKETS = {"GLOO_SOCKET_IFNAME": LOOPBACK_INTERFACE, "NCCL_SOCKET_IFNAME": f"={LOOPBACK_INTERFACE}"}
 """Variables that keep the ports of gloo and NCCL off the network, for ranks that share a node."""
 _defaults: dict[str, str] = {}
 """Variables that ``set_defaults`` has set; a later job of the same process may need other values."""

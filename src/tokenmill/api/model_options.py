@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import os
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from tokenmill import system
 from tokenmill.api.options import AllowModulesOption, Output
 from tokenmill.api.used_weights import print_origin
 from tokenmill.executors.inputs.weights_origin import find_origin
@@ -144,7 +144,7 @@ class ModelLoadOptions:
 
         from tokenmill.inference.loading import load_model
 
-        torch.set_num_threads(self.threads or max(len(os.sched_getaffinity(0)) // self.tp, 1))
+        torch.set_num_threads(self.threads or max(system.count_cores() // self.tp, 1))
         loaded = load_model(
             place, config, tokenizer=self.tokenizer, world=world, allow_modules=self.allow_modules or ()
         )

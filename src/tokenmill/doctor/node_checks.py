@@ -9,11 +9,10 @@ import re
 import shutil
 import subprocess
 import time
-from pathlib import Path
 
 import torch
 
-from tokenmill import storage
+from tokenmill import storage, system
 from tokenmill.doctor.journal import CheckJournal, CheckResult
 from tokenmill.doctor.timing import best_seconds, sustained_rate
 from tokenmill.environment import variable
@@ -28,11 +27,9 @@ _FILE_BYTES = 8_000_000
 _PROGRAM_SECONDS = 30.0
 
 
-def _first_match(path: str, pattern: str) -> str:
-    with contextlib.suppress(OSError):
-        if match := re.search(pattern, Path(path).read_text()):
-            return match[1]
-    return ""
+def _driver_version() -> str:
+    match = re.search(r" (\d+\.\d+[.\d]*) ", system.read_nvidia_driver())
+    return match[1] if match else ""
 
 
 def _compiler() -> str:
@@ -62,7 +59,7 @@ def versions() -> CheckResult:
         "Python": platform.python_version(),
         "torch": str(torch.__version__),
         "CUDA": torch.version.cuda or "",
-        "driver": _first_match("/proc/driver/nvidia/version", r"NVRM version:.*? (\d+\.\d+[.\d]*) "),
+        "driver": _driver_version(),
         "NCCL": ".".join(map(str, nccl)),
         "Triton": _package_version("triton") or _package_version("triton-rocm"),
         "C compiler": _compiler(),
@@ -83,7 +80,7 @@ def device_facts(device: torch.device, dtype: torch.dtype) -> CheckResult:
     """Type, name and memory of a device; of a GPU also its entry in ``CUDA_VISIBLE_DEVICES``."""
     facts: CheckResult = {"type": device.type, "dtype": str(dtype).removeprefix("torch.")}
     if device.type == "cpu":
-        name = _first_match("/proc/cpuinfo", r"model name\s*: (.*)") or platform.machine()
+        name = system.read_processor_name()
         return facts | {"name": name, "memory_bytes": 0}
     free_bytes, memory_bytes = torch.cuda.mem_get_info(device)
     ids = dict(enumerate(visible_gpus()))

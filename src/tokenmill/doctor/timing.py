@@ -1,11 +1,11 @@
 """Timing that other processes on the machine disturb as little as possible."""
 
-import contextlib
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 import torch
+
+from tokenmill import system
 
 __all__ = ["best_seconds", "sustained_rate", "synchronize"]
 
@@ -20,13 +20,6 @@ def synchronize(device: torch.device) -> None:
         torch.cuda.synchronize(device)
 
 
-def _queued_seconds() -> float:
-    """Time for which this thread has waited for a core; 0 where the kernel does not report it."""
-    with contextlib.suppress(OSError, IndexError, ValueError):
-        return int(Path("/proc/thread-self/schedstat").read_text().split()[1]) / 1e9
-    return 0.0
-
-
 def sustained_rate(work: Callable[[], object], device: torch.device, seconds: float) -> tuple[float, float]:
     """Calls per second in the best of some windows, and the share of the time spent waiting for a core.
 
@@ -36,17 +29,17 @@ def sustained_rate(work: Callable[[], object], device: torch.device, seconds: fl
     work()
     synchronize(device)
     calls = _GPU_CALLS if device.type == "cuda" else 1
-    rates, start, queued_at_start = [], time.perf_counter(), _queued_seconds()
+    rates, start, queued_at_start = [], time.perf_counter(), system.read_queued_seconds()
     for _ in range(_NUM_WINDOWS):
-        began, queued, count = time.perf_counter(), _queued_seconds(), 0
+        began, queued, count = time.perf_counter(), system.read_queued_seconds(), 0
         while not count or time.perf_counter() < began + seconds / _NUM_WINDOWS:
             for _ in range(calls):
                 work()
             synchronize(device)
             count += calls
-        waited = _queued_seconds() - queued if device.type == "cpu" else 0.0
+        waited = system.read_queued_seconds() - queued if device.type == "cpu" else 0.0
         rates.append(count / (time.perf_counter() - began - waited))
-    busy = (_queued_seconds() - queued_at_start) / (time.perf_counter() - start)
+    busy = (system.read_queued_seconds() - queued_at_start) / (time.perf_counter() - start)
     return max(rates[_NUM_WINDOWS // 2 :]), busy
 
 

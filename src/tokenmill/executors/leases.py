@@ -11,9 +11,7 @@ time. Clocks are never compared: a task is *silent* once its heartbeat counter h
 
 import contextlib
 import os
-import resource
 import signal
-import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
@@ -22,6 +20,7 @@ from typing import Any
 
 from tokenmill.errors import InputError, TokenmillError
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.system import machine_id, peak_rss_bytes, start_time
 
 __all__ = [
     "HEARTBEATS_PER_LEASE",
@@ -56,25 +55,6 @@ class Overtaken(BaseException):
     """
 
 
-def machine_id() -> str:
-    """Boot id and PID namespace: processes that share them can see whether the other is alive."""
-    try:
-        with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
-            return f"{file.read().strip()}:{os.readlink('/proc/self/ns/pid')}"
-    except OSError:
-        return socket.gethostname()
-
-
-def start_time(pid: int) -> str:
-    """Start time of a local process in clock ticks since boot; empty if there is no such process."""
-    try:
-        with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
-            fields = file.read().rpartition(")")[2].split()
-    except OSError:
-        return ""
-    return fields[19] if len(fields) > 19 and fields[0] not in "ZX" else ""
-
-
 def is_running(pid: int, started: str | None = None) -> bool | None:
     """Whether a process of this machine runs, with this start time if one is given.
 
@@ -89,18 +69,6 @@ def is_running(pid: int, started: str | None = None) -> bool | None:
     except ProcessLookupError:
         pass
     return False
-
-
-def peak_rss_bytes() -> int:
-    """Peak resident memory of this process.
-
-    ``ru_maxrss`` is only the fallback, because a process inherits it from its parent.
-    """
-    try:
-        with open("/proc/self/status", "rb", buffering=0) as file:
-            return int(file.read().partition(b"VmHWM:")[2].split(None, 1)[0]) * 1024
-    except (OSError, IndexError, ValueError):
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
 class Heartbeat:

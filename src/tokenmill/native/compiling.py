@@ -2,7 +2,7 @@
 
 Compiling takes seconds and about 250 MB, which a process never releases. So a child compiles an uncached
 kernel, writes it to disk and exits. Processes that need the same kernel wait for it; different kernels
-compile in parallel.
+compile in parallel. Where fork is unsafe, the process that needs a kernel compiles it itself.
 """
 
 import contextlib
@@ -18,11 +18,15 @@ from io import TextIOWrapper
 from pathlib import Path
 from typing import Any
 
+from tokenmill import system
+
 __all__ = ["ForkingCache", "on_first_compile"]
 
 _LOCK = "compiling.lock"
 _is_child = threading.Event()
 """Set in a process that was started to compile."""
+_is_waiting = threading.Event()
+"""Set while this process waits for a kernel; Numba compiles in one thread at a time."""
 _listeners: list[Callable[[], None]] = []
 _contexts: list[Callable[[], contextlib.AbstractContextManager[None]]] = []
 
@@ -48,6 +52,18 @@ def around_compiling(context: Callable[[], contextlib.AbstractContextManager[Non
         _contexts.remove(context)
 
 
+@contextlib.contextmanager
+def _waiting() -> Iterator[None]:
+    """Enter the contexts of ``around_compiling``, once for a kernel and all that it calls."""
+    with contextlib.ExitStack() as stack:
+        if not _is_waiting.is_set():
+            _is_waiting.set()
+            stack.callback(_is_waiting.clear)
+            for context in _contexts:
+                stack.enter_context(context())
+        yield
+
+
 class ForkingCache:
     """Wraps the cache of a Numba kernel, and compiles in a child process on a miss."""
 
@@ -59,6 +75,8 @@ class ForkingCache:
         overload = self._cache.load_overload(sig, target_context)
         if overload is not None:
             return overload
+        if not system.CAN_FORK:
+            return self._compile_here(sig, target_context)
         if _is_child.is_set():  # compile here, unless another child is already doing so
             self._lock(fcntl.LOCK_EX, sig)
         elif not self._compile_in_child(sig):
@@ -66,10 +84,26 @@ class ForkingCache:
         return self._cache.load_overload(sig, target_context)
 
     def _compile_in_child(self, sig: Any) -> bool:
-        with contextlib.ExitStack() as stack:
-            for context in _contexts:
-                stack.enter_context(context())
+        with _waiting():
             return wait_for_child(start_child(functools.partial(self.kernel.compile, sig)))
+
+    def _compile_here(self, sig: Any, target_context: Any) -> Any:
+        """Compile within the listeners' contexts, which a compilation by the dispatcher would come after."""
+        compiler = getattr(self.kernel, "_compiler", None)
+        if compiler is None or not isinstance(sig, tuple):
+            return None
+        for listener in _listeners:
+            listener()
+        with _waiting():
+            self._lock(fcntl.LOCK_EX, sig)
+            try:
+                overload = self._cache.load_overload(sig, target_context)  # of a process that held the lock
+                if overload is None:
+                    overload = compiler.compile(sig, None)
+                    self.save_overload(sig, overload)
+                return overload
+            finally:
+                self._lock(fcntl.LOCK_UN, sig)
 
     def find(self, sig: Any) -> Any:
         """The kernel compiled for a signature; None if it is not on disk."""

@@ -18,6 +18,7 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from tokenmill import system
 from tokenmill.environment import set_defaults, variable
 
 __all__ = [
@@ -36,7 +37,7 @@ _NODE_CACHES = {
     "TORCHINDUCTOR_CACHE_DIR": "inductor",
     "CUDA_CACHE_PATH": "cuda",
 }
-_OTHER_ROOTS = ("/var/tmp", "/dev/shm")  # noqa: S108 - only a private folder in them is used
+_OTHER_ROOTS = ("/var/tmp", *system.MEMORY_FOLDERS)  # noqa: S108 - only a private folder in them is used
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,7 +97,7 @@ def node_folder() -> Path:
     for root in (tempfile.gettempdir(), *_OTHER_ROOTS):
         folder = Path(root, f"tokenmill-{os.getuid()}-{socket.gethostname()}")
         with contextlib.suppress(OSError):
-            if os.statvfs(root).f_flag & os.ST_NOEXEC:  # Triton and Inductor load shared libraries from it
+            if system.forbids_programs(root):  # Triton and Inductor load shared libraries from it
                 continue
             folder.mkdir(mode=0o700, exist_ok=True)
             found = folder.lstat()

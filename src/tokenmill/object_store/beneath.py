@@ -11,14 +11,14 @@ import shlex
 import stat
 from collections.abc import Iterator, Sequence
 
+from tokenmill import system
 from tokenmill.errors import StorageError
 
 __all__: list[str] = []
 
 MARK = ".linked-from"
 _MAX_MARK_BYTES = 1 << 20
-_LOOKUP = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY
-"""``O_PATH`` needs no permission to list a folder, and sends no open request to a file server."""
+_LOOKUP = system.LOOKUP_FLAG | os.O_DIRECTORY
 
 
 class LinkError(StorageError):

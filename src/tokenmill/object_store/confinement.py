@@ -9,6 +9,7 @@ import os
 from collections.abc import Iterator, Sequence
 from typing import IO, Any
 
+from tokenmill import system
 from tokenmill.errors import InputError
 
 __all__ = ["OutsideError", "check_opened", "check_url", "confined_to", "is_confined", "is_inside"]
@@ -32,7 +33,9 @@ class OutsideError(InputError):
 @contextlib.contextmanager
 def confined_to(folders: Sequence[str]) -> Iterator[None]:
     """Let ``storage`` read only below these folders, and leave them unchanged while it reads."""
-    _roots[:] = [_resolve(folder).rstrip("/") + "/" for folder in folders]
+    given = [_resolve(folder) for folder in folders]
+    spellings = dict.fromkeys([*given, *map(system.spell_as_stored, given)])
+    _roots[:] = [folder.rstrip("/") + "/" for folder in spellings]
     try:
         yield
     finally:
@@ -65,10 +68,7 @@ def check_opened(file: IO[Any]) -> None:
     """
     if not _roots:
         return
-    try:
-        path = os.readlink(f"/proc/self/fd/{file.fileno()}")
-    except FileNotFoundError:  # a system without /proc
-        path = os.path.realpath(file.name)
+    path = system.find_opened_path(file.fileno()) or os.path.realpath(file.name)
     if not path.startswith(tuple(_roots)):
         file.close()
         raise OutsideError(str(file.name))

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from typing import BinaryIO, TypeVar
 
+from tokenmill import system
 from tokenmill.object_store import confinement
 
 __all__ = ["exists", "list_folder", "modified_at", "read_file", "refresh", "retried", "server_time"]
@@ -74,12 +75,7 @@ def _open_folder(folder: str, is_missing: bool) -> bool:
 
 @functools.cache
 def _is_fuse(device: int) -> bool:
-    number = f"{os.major(device)}:{os.minor(device)}"
-    try:
-        with open("/proc/self/mountinfo", encoding="utf-8", errors="replace") as mounts:
-            return any(line.split()[2] == number and " - fuse" in line for line in mounts)
-    except OSError:
-        return False
+    return system.is_fuse(device)
 
 
 def retried(action: Callable[[str], T], path: str) -> T:

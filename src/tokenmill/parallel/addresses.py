@@ -15,6 +15,8 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from tokenmill import system
+
 __all__ = ["Address", "Route", "find_routes", "list_addresses", "own_host"]
 
 _IS_RUNNING = 0x1 | 0x40
@@ -84,7 +86,10 @@ def list_addresses() -> list[Address]:
 
 def _read_ip(sockaddr: int | None) -> str:
     """IP address in a ``sockaddr``; empty for other families, and for IPv6 that needs a scope."""
-    if not sockaddr or (family := ctypes.c_ushort.from_address(sockaddr).value) not in _ADDRESS_BYTES:
+    if not sockaddr:
+        return ""
+    family = system.parse_address_family(ctypes.string_at(sockaddr, 2))
+    if family not in _ADDRESS_BYTES:
         return ""
     offset, length = _ADDRESS_BYTES[family]
     ip = ipaddress.ip_address(ctypes.string_at(sockaddr + offset, length))

@@ -40,7 +40,7 @@ def main() -> None:
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # what a library prints must not look like an answer
     try:
         extract = extractor_of(name, frozenset(filter(None, options.split(","))))
-        with contextlib.suppress(ValueError):  # an administrator may have set a lower limit
+        with contextlib.suppress(ValueError):  # an administrator may have set a lower limit; macOS has none
             resource.setrlimit(resource.RLIMIT_DATA, (int(memory_bytes), int(memory_bytes)))
     except ImportError as error:
         _answer(answers, MISSING, 0.0, str(error))

@@ -1,8 +1,8 @@
 """Options of the section ``budget``."""
 
-import os
 from dataclasses import dataclass
 
+from tokenmill import system
 from tokenmill.errors import ConfigError
 from tokenmill.values import added, check_range
 
@@ -66,7 +66,7 @@ class BudgetConfig:
     @property
     def num_cpus(self) -> int:
         """Cores of the run."""
-        return self.cpus or _CPUS_PER_GPU * self.gpus or len(os.sched_getaffinity(0))
+        return self.cpus or _CPUS_PER_GPU * self.gpus or system.count_cores()
 
     @property
     def gpu_kind(self) -> str:

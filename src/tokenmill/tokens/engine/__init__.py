@@ -19,7 +19,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from tokenmill.native.memory import read_private_bytes, release_freed_memory
+from tokenmill.native.memory import release_freed_memory
+from tokenmill.system import read_private_bytes
 
 __all__ = ["Encoded"]
 

@@ -1,8 +1,6 @@
 """Throughput, memory and MFU of a training. Unknown values are reported as unknown, never guessed."""
 
 import math
-import resource
-import sys
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -11,6 +9,7 @@ from typing import Any
 
 import torch
 
+from tokenmill import system
 from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.transformer_config import TransformerConfig
@@ -83,8 +82,7 @@ def peak_memory_bytes(device: torch.device) -> int:
     """Return the peak memory so far: allocated on the GPU, or resident in this process."""
     if device.type == "cuda":
         return int(torch.cuda.max_memory_allocated(device))
-    unit = 1 if sys.platform == "darwin" else 1024  # ru_maxrss is bytes there, KiB elsewhere
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
+    return system.max_rss_bytes()
 
 
 class StepClock:

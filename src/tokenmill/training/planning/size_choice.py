@@ -1,11 +1,10 @@
 """Turns a budget of minutes, GPU-hours or FLOPs into a training, by measured or predicted speed."""
 
-import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill import storage
+from tokenmill import storage, system
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.job import Task
@@ -215,7 +214,7 @@ def _seconds(config: SizingConfig) -> float:
 
 def max_threads(config: SizingConfig) -> int:
     """Return the most CPU threads that a rank may get."""
-    return config.num_threads or max(1, len(os.sched_getaffinity(0)) // config.num_ranks)
+    return config.num_threads or max(1, system.count_cores() // config.num_ranks)
 
 
 def _check(config: SizingConfig, task: Task, num_tokens: int, num_heldout: int) -> None:

@@ -12,7 +12,6 @@ A rank that dies ends its world, since mpiexec and srun end the others; the driv
 """
 
 import contextlib
-import os
 import signal
 import subprocess
 import threading
@@ -20,7 +19,7 @@ import time
 from collections.abc import Sequence
 from functools import cached_property
 
-from tokenmill import storage
+from tokenmill import storage, system
 from tokenmill.errors import GangError
 from tokenmill.executors.backends.gpus import GpuPool
 from tokenmill.executors.backends.mpi.start import (
@@ -57,7 +56,7 @@ class MpiExecutor:
     start_seconds = START_SECONDS
 
     def __init__(self, workers: int = 0) -> None:
-        self.workers = workers or allocated_tasks() or len(os.sched_getaffinity(0))
+        self.workers = workers or allocated_tasks() or system.count_cores()
         self._running: dict[str, tuple[Launch, subprocess.Popen[bytes], float]] = {}
         self._gpus = GpuPool()
 

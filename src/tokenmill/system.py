@@ -1,0 +1,229 @@
+"""All that differs between Linux and macOS: cores, processes, memory, open files and the network.
+
+Linux is asked through ``/proc``, whose values earlier releases have stored in runs. macOS has none, and is
+asked through psutil and sysctl(3). Both psutil and ctypes are imported late, since every task imports this.
+"""
+
+import contextlib
+import fcntl
+import os
+import resource
+import signal
+import sys
+import threading
+import time
+
+__all__: list[str] = []
+
+IS_MACOS = os.uname().sysname == "Darwin"
+CAN_FORK = not IS_MACOS
+"""Whether a child may continue without exec. Apple's libraries start threads, and crash in such a child."""
+LOOPBACK_INTERFACE = "lo0" if IS_MACOS else "lo"
+MEMORY_FOLDERS = () if IS_MACOS else ("/dev/shm",)  # noqa: S108 - callers make private files in it
+"""Folders whose files are held in memory."""
+LOOKUP_FLAG = getattr(os, "O_PATH", os.O_RDONLY)
+"""``O_PATH`` needs no permission to list a folder, and sends no open request to a file server."""
+
+_PR_SET_PDEATHSIG = 1
+_F_GETPATH = 50
+_MAX_PATH_BYTES = 1024
+"""MAXPATHLEN of macOS, the size of the buffer that ``F_GETPATH`` fills."""
+_MAX_OPEN_FILES = 10240
+"""OPEN_MAX of macOS, above which its setrlimit(2) may refuse."""
+_PARENT_POLL_SECONDS = 0.5
+
+
+def count_cores() -> int:
+    """Return the number of cores that this process may use."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
+def read_processor_name() -> str:
+    """Return the model of the processor, or else its architecture."""
+    if IS_MACOS:
+        name = _read_sysctl("machdep.cpu.brand_string")
+    else:
+        name = _read_field("/proc/cpuinfo", "model name")
+    return name or os.uname().machine
+
+
+def read_nvidia_driver() -> str:
+    """Return the line in which NVIDIA's driver gives its version; empty without one."""
+    return _read_field("/proc/driver/nvidia/version", "NVRM version")
+
+
+def read_queued_seconds() -> float:
+    """Return the time for which this thread has waited for a core; 0 where the kernel does not report it."""
+    fields = _read_text("/proc/thread-self/schedstat").split()
+    return int(fields[1]) / 1e9 if len(fields) > 1 else 0.0
+
+
+def machine_id() -> str:
+    """Boot id and PID namespace: processes that share them can see whether the other is alive."""
+    if IS_MACOS:
+        # The time of the boot would not do: it moves whenever the clock is set.
+        return _read_sysctl("kern.bootsessionuuid") or os.uname().nodename
+    boot_id = _read_text("/proc/sys/kernel/random/boot_id").strip()
+    if boot_id:
+        with contextlib.suppress(OSError):
+            return f"{boot_id}:{os.readlink('/proc/self/ns/pid')}"
+    return os.uname().nodename
+
+
+def start_time(pid: int) -> str:
+    """A mark of a local process's start, which a later one with its id lacks; empty if it has ended.
+
+    On Linux it is the time in clock ticks since the boot.
+    """
+    if IS_MACOS:
+        import psutil
+
+        with contextlib.suppress(psutil.Error):
+            process = psutil.Process(pid)
+            if process.status() != psutil.STATUS_ZOMBIE:
+                # The hash is of id and start. Unlike create_time(), it stays when the clock is set.
+                return str(hash(process))
+        return ""
+    fields = _read_text(f"/proc/{pid}/stat").rpartition(")")[2].split()
+    return fields[19] if len(fields) > 19 and fields[0] not in "ZX" else ""
+
+
+def end_with_parent(parent: int) -> None:
+    """End this process when its parent ends.
+
+    Linux does so itself. On macOS it takes a thread, which must wait while native code holds the GIL.
+    """
+    if IS_MACOS:
+        threading.Thread(target=_watch_parent, args=[parent], name="parent-watch", daemon=True).start()
+        return
+    import ctypes
+
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+    if os.getppid() != parent:
+        os._exit(1)
+
+
+def _watch_parent(parent: int) -> None:
+    while os.getppid() == parent:
+        time.sleep(_PARENT_POLL_SECONDS)
+    os._exit(1)
+
+
+def kill_group(group: int) -> None:
+    """Kill what is left of a process group that this process has started."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS refuses a group of zombies
+        os.killpg(group, signal.SIGKILL)
+
+
+def max_rss_bytes(who: int = resource.RUSAGE_SELF) -> int:
+    """Return ``ru_maxrss`` of getrusage(2), which macOS gives in bytes and Linux in KiB."""
+    unit = 1 if IS_MACOS else 1024
+    return resource.getrusage(who).ru_maxrss * unit
+
+
+def peak_rss_bytes() -> int:
+    """Peak resident memory of this process.
+
+    ``ru_maxrss`` is only the fallback, because on Linux a process inherits it from its parent.
+    """
+    peak = _read_field("/proc/self/status", "VmHWM")
+    return int(peak.split()[0]) * 1024 if peak else max_rss_bytes()
+
+
+def read_private_bytes() -> int:
+    """Return the resident memory of this process, on Linux without mapped files; 0 if it is unknown."""
+    if IS_MACOS:
+        import psutil
+
+        return int(psutil.Process().memory_info().rss)
+    fields = _read_text("/proc/self/statm").split()
+    if not fields:
+        return 0
+    _, resident, shared, *_ = map(int, fields)
+    return (resident - shared) * resource.getpagesize()
+
+
+def allow_usual_open_files() -> None:
+    """Raise the limit of 256 open files with which macOS starts a program; jobs count on Linux's 1,024."""
+    if not IS_MACOS:
+        return
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _MAX_OPEN_FILES)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def descriptor_path(descriptor: int) -> str:
+    """Return a path that opens a descriptor's file, also after it is unlinked.
+
+    On macOS that duplicates the descriptor, so both share their offset and locks; see its fd(4).
+    """
+    return f"/dev/fd/{descriptor}" if IS_MACOS else f"/proc/self/fd/{descriptor}"
+
+
+def find_opened_path(descriptor: int) -> str:
+    """Return the kernel's path of an open file; empty on a Linux without ``/proc``."""
+    if IS_MACOS:
+        answer = fcntl.fcntl(descriptor, _F_GETPATH, bytes(_MAX_PATH_BYTES))
+        return os.fsdecode(answer.partition(b"\0")[0])
+    try:
+        return os.readlink(descriptor_path(descriptor))
+    except FileNotFoundError:
+        return ""
+
+
+def spell_as_stored(folder: str) -> str:
+    """Return a real path as ``find_opened_path`` spells it; macOS also accepts it in another case."""
+    if not IS_MACOS or not os.access(folder, os.R_OK):
+        return folder
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        return find_opened_path(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def forbids_programs(folder: str) -> bool:
+    """Return whether a folder is mounted with ``noexec``; macOS does not report it."""
+    return bool(os.statvfs(folder).f_flag & getattr(os, "ST_NOEXEC", 0))
+
+
+def is_fuse(device: int) -> bool:
+    """Return whether a ``st_dev`` is that of a FUSE file system of Linux."""
+    mounts = _read_text("/proc/self/mountinfo").split("\n")
+    numbers = [line.split()[2] for line in mounts if " - fuse" in line]
+    return bool(numbers) and f"{os.major(device)}:{os.minor(device)}" in numbers
+
+
+def parse_address_family(head: bytes) -> int:
+    """Return the family in the first two bytes of a ``sockaddr``; on macOS the first one is its length."""
+    return head[1] if IS_MACOS else int.from_bytes(head, sys.byteorder)
+
+
+def _read_text(path: str) -> str:
+    """Return a file of ``/proc``; empty if it is missing or hidden."""
+    try:
+        with open(path, "rb", buffering=0) as file:
+            return file.read().decode(errors="replace")
+    except OSError:
+        return ""
+
+
+def _read_field(path: str, name: str) -> str:
+    """Return the value of the first line ``name: value``; empty if there is none."""
+    line = _read_text(path).partition(name)[2].partition("\n")[0]
+    return line.partition(":")[2].strip()
+
+
+def _read_sysctl(name: str) -> str:
+    """Return a text of the kernel of macOS; empty if it has none of that name."""
+    import ctypes
+
+    value = ctypes.create_string_buffer(256)
+    size = ctypes.c_size_t(len(value))
+    failed = ctypes.CDLL(None).sysctlbyname(
+        name.encode(), value, ctypes.byref(size), None, ctypes.c_size_t(0)
+    )
+    return "" if failed else value.value.decode()
