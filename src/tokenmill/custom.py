@@ -20,6 +20,7 @@ from typing import Annotated, Any, Literal
 
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.installer import install_hint
 from tokenmill.values import Place, import_site, line_of, near_module, nearest
 
 __all__ = ["Interface", "add_kind", "blaming", "check_fields", "import_custom", "name_of", "source_of"]
@@ -133,7 +134,7 @@ def import_custom(name: str, what: str, where: str, *, is_block: bool = True) ->
         raise ConfigError(
             f"{module_name} imports {error.name!r}, which is not installed",
             where=", ".join(filter(None, [where, import_site(error, module_name)])),
-            fix=f"pip install {str(error.name).partition('.')[0]}",
+            fix=install_hint(str(error.name).partition(".")[0]),
         ) from error
     except Exception as error:
         locate = import_site if isinstance(error, ImportError) else line_of

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 import yaml
 
-from tokenmill import config, recipes, storage
+from tokenmill import config, recipes, storage, system
 from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.backends.capabilities import ChecksMachine, HasSite
@@ -100,9 +100,10 @@ def make_executor(
                 expected=f"--executor {' or '.join(owners)}",
                 got=f"--executor {name}",
             )
+    system.allow_usual_open_files()  # tasks inherit the limit
     offered: dict[str, Any] = {"only_look": only_look, "run_url": storage.absolute(run_dir)}
     if placement.workers or _is_required(parameters.get("workers")):
-        offered["workers"] = placement.workers or len(os.sched_getaffinity(0))
+        offered["workers"] = placement.workers or system.count_cores()
     if placement.site or _is_required(parameters.get("site")):
         offered["site"] = _load_site(placement, needs_site=needs_site)
     executor = _construct(cls, name, {key: value for key, value in offered.items() if key in parameters})

@@ -36,6 +36,7 @@ from tokenmill.evaluation.harness.execution import confine, sandboxed_code_eval
 from tokenmill.evaluation.harness.folder import GENERATE, HarnessItem
 from tokenmill.evaluation.harness.stored import files_of, store_group, store_task
 from tokenmill.evaluation.harness.verdicts import bare_model, score_answers
+from tokenmill.installer import install_hint
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -173,7 +174,7 @@ def _explaining(names: Sequence[str]) -> Iterator[None]:
             raise ConfigError("a task generates its items and needs a tokenizer", where=where) from error
         if not isinstance(error, ImportError) and "install" not in str(error):
             raise
-        fix = "pip install 'antlr4-python3-runtime==4.11.*'" if "antlr4" in str(error) else "install it"
+        fix = install_hint("antlr4-python3-runtime==4.11.*") if "antlr4" in str(error) else "install it"
         raise MissingExtraError("a task lacks a package", where=where, got=str(error), fix=fix) from error
     except Exception as error:
         library = type(error).__module__.partition(".")[0]

@@ -34,6 +34,7 @@ from tokenmill.executors.frozen.archives import (
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.packages import PACKAGES, installed_versions
 from tokenmill.executors.job import Job
+from tokenmill.installer import upgrade_hint
 
 __all__ = [
     "FrozenCode",
@@ -253,7 +254,7 @@ def read_frozen(run_url: str) -> FrozenCode | None:
             where=url,
             expected=f"format {_FORMAT}",
             got=f"format {record['format']}",
-            fix="pip install --upgrade tokenmill",
+            fix=upgrade_hint(),
         )
     return FrozenCode(**record)
 

@@ -3,7 +3,6 @@
 import contextlib
 import os
 import shlex
-import signal
 import socket
 import subprocess
 import tempfile
@@ -15,6 +14,7 @@ from typing import BinaryIO
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
 
+from tokenmill import system
 from tokenmill.errors import EndpointError
 from tokenmill.executors.secrets import Redactor
 
@@ -111,8 +111,7 @@ class Server:
         self._process.stdin.close()
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(_GRACE_SECONDS)
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
+        system.kill_group(self._process.pid)
         self._process.wait()
         self._log.close()
         with contextlib.suppress(FileNotFoundError):  # the wrapper removes it, for a task that is killed

@@ -1,11 +1,10 @@
 """Time and disk that the rest of a run needs, from the estimates, workloads and budget of its jobs."""
 
 import math
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from tokenmill import storage
+from tokenmill import storage, system
 from tokenmill.errors import InputError
 from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.control.preview import JobPreview
@@ -73,7 +72,7 @@ def find_machine(executor: Executor) -> Machine | None:
     """Return this machine, or None if the executor's tasks may run on others."""
     if executor.name not in ("local", "processes"):
         return None
-    num_cores = len(os.sched_getaffinity(0))
+    num_cores = system.count_cores()
     return Machine(num_cores=num_cores, num_gpus=len(visible_gpus()))
 
 
