@@ -14,10 +14,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from tokenmill.internals import has_internal
 from tokenmill.kernels.jit import Value, constexpr, jit, tl, use_triton
 
 __all__ = ["AdamWConstants", "Tensors", "Update", "choose_update", "update_reference", "update_together"]
 
+_FOREACH = ("mul_", "lerp_", "addcmul_", "sqrt", "add_", "addcdiv_")
 _BLOCK = 2048  # numbers that a program changes
 _CACHED = 1 << 16  # numbers of each kind that stay in a CPU's cache
 
@@ -80,6 +82,9 @@ def update_together(tensors: Tensors, constants: AdamWConstants) -> None:
 
     A CPU updates as many values at a time as fit into its cache; this does not change the result.
     """
+    if not all(has_internal(f"torch._foreach_{name}") for name in _FOREACH):
+        update_reference(tensors, constants)
+        return
     device = tensors.masters[0].device if tensors.masters else None
     if device is None or device.type != "cpu":
         _update_some(tensors, constants)

@@ -23,6 +23,7 @@ from torch.autograd.function import once_differentiable
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from tokenmill.internals import has_internal
 from tokenmill.kernels.attention_cuda import (
     efficient_attention,
     has_efficient,
@@ -161,7 +162,7 @@ def attention_with_lse(
             for part in mask.split(*inputs)
         ]
         return torch.cat([out for out, _ in parts], dim=2), torch.cat([lse for _, lse in parts], dim=2)
-    if query.is_cpu and query.dtype in (torch.float32, torch.float64) and not soft_cap:
+    if query.is_cpu and query.dtype in (torch.float32, torch.float64) and not soft_cap and _has_fused():
         return _fused_with_lse(query, key, value, causal, mask)
     with torch.no_grad():
         return tiled_forward(inputs, mask, causal=causal, soft_cap=soft_cap)
@@ -182,6 +183,11 @@ def _as_tensor(mask: Mask, query: Tensor, num_keys: int) -> Tensor | None:
     if isinstance(mask, Spans):
         return mask.mask(num_keys)
     return as_spans(mask, query[:1], num_keys).mask(num_keys)
+
+
+def _has_fused() -> bool:
+    name = "torch.ops.aten._scaled_dot_product_flash_attention_for_cpu"
+    return has_internal(name, "query key value dropout_p is_causal")
 
 
 def _fused_with_lse(
@@ -398,7 +404,10 @@ class _CausalByHand(torch.autograd.Function):
         shape, grad = grad_outputs[0].shape, grad_outputs[0].reshape(query.shape)
         grad_value = torch.bmm(weights.transpose(1, 2), grad)
         grad_weights = torch.bmm(grad, value.transpose(1, 2))
-        grad_scores = torch._softmax_backward_data(grad_weights, weights, -1, weights.dtype)
+        if has_internal("torch._softmax_backward_data"):
+            grad_scores = torch._softmax_backward_data(grad_weights, weights, -1, weights.dtype)
+        else:
+            grad_scores = weights * (grad_weights - (grad_weights * weights).sum(dim=-1, keepdim=True))
         scale = query.shape[-1] ** -0.5
         grad_query = torch.bmm(grad_scores, key).mul_(scale)
         grad_key = torch.bmm(grad_scores.transpose(1, 2), query).mul_(scale)

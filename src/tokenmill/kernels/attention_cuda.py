@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 from torch.backends import cuda
 
+from tokenmill.internals import has_internal
 from tokenmill.kernels.attention_masks import Mask, PackedSequences, SlidingWindow
 from tokenmill.kernels.attention_tiled import Triple, repeat_heads
 from tokenmill.kernels.libraries.flash_versions import choose_flash
@@ -23,6 +24,14 @@ __all__ = ["efficient_attention", "has_efficient", "has_flash", "torch_flash_bac
 _LOWER_RIGHT = 2
 """``CausalVariant.LOWER_RIGHT``, as the memory-efficient kernel takes it."""
 _MAX_GRID = 65_535
+_FLASH_OPTIONS = "cum_seq_q cum_seq_k max_q max_k dropout_p is_causal"
+_ARGUMENTS = {
+    "_flash_attention_forward": f"query key value {_FLASH_OPTIONS} return_debug_mask",
+    "_flash_attention_backward": f"grad_out query key value out logsumexp {_FLASH_OPTIONS} rng_state unused",
+    "_efficient_attention_forward": "query key value bias cu_seqlens_q cu_seqlens_k max_seqlen_q "
+    "max_seqlen_k dropout_p custom_mask_type compute_log_sumexp",
+}
+"""torch's private operators, and the arguments that they get by position."""
 
 
 def has_flash(inputs: Triple, mask: Mask) -> bool:
@@ -34,6 +43,8 @@ def has_flash(inputs: Triple, mask: Mask) -> bool:
         return False  # the kernel would regroup the heads, and needs exactly one query in every sequence
     num_sequences = len(mask.query_lengths) if isinstance(mask, PackedSequences) else query.shape[0]
     if query.shape[-1] % 8 or num_sequences > _MAX_GRID:  # torch pads such heads before the kernel
+        return False
+    if not _has_operator("_flash_attention_forward") or not _has_operator("_flash_attention_backward"):
         return False
     return bool(cuda.can_use_flash_attention(_parameters(inputs, is_grouped=True))) and choose_flash(query)
 
@@ -49,8 +60,14 @@ def has_efficient(inputs: Triple, mask: Mask) -> bool:
     )
     if not query.is_cuda or not is_plain or query.shape[0] > _MAX_GRID:
         return False
+    if not _has_operator("_efficient_attention_forward"):
+        return False
     one_head = inputs[0][:, :1], inputs[1][:, :1], inputs[2][:, :1]  # heads are repeated for this kernel
     return bool(cuda.can_use_efficient_attention(_parameters(one_head, is_grouped=False)))
+
+
+def _has_operator(name: str) -> bool:
+    return has_internal(f"torch.ops.aten.{name}", _ARGUMENTS[name])
 
 
 def _parameters(inputs: Triple, *, is_grouped: bool) -> Any:

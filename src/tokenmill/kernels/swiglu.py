@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
+from tokenmill.internals import has_internal
 from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_manual_backward, use_triton
 
@@ -168,7 +169,10 @@ class _SwiGLUByHand(torch.autograd.Function):
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, Tensor]:
         gate, up, opened = ctx.saved_tensors
         grad_gate = grad_outputs[0] * up
-        torch.ops.aten.silu_backward.grad_input(grad_gate, gate, grad_input=grad_gate)
+        if has_internal("torch.ops.aten.silu_backward.grad_input"):
+            torch.ops.aten.silu_backward.grad_input(grad_gate, gate, grad_input=grad_gate)
+        else:
+            grad_gate *= opened + gate.sigmoid() * (1 - opened)
         return grad_gate, grad_outputs[0] * opened
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
 from tokenmill.errors import MissingExtraError
+from tokenmill.internals import has_internal, warn_of_fallback
 from tokenmill.native.cache import KernelFiles
 from tokenmill.native.compiling import ForkingCache
 from tokenmill.native.pending import kernel_of
@@ -27,6 +28,18 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 _REORDERED = frozenset({"reassoc", "contract", "nsz"})
 """LLVM fast-math flags, without those that assume no NaNs."""
+_CACHE_INTERNALS = (
+    "base.BaseContext.refresh",
+    "caching.NullCache.load_overload",
+    "caching.NullCache.save_overload",
+    "codegen.CPUCodeLibrary.has_dynamic_globals",
+    "codegen.CPUCodegen.magic_tuple",
+    "compiler.CompileResult._rebuild",
+    "compiler.CompileResult._reduce",
+    "compiler.CompileResult.lifted",
+    "serialize.dumps",
+)
+"""What ``cache`` needs of Numba. Without it each process compiles, since Numba's own cache is not safe."""
 
 
 def optional(module: str, purpose: str, extra: str = "data") -> Any:
@@ -76,10 +89,17 @@ def _compiled(function: Function, **options: Any) -> Function:
 
 def _dispatcher(function: Function, options: Mapping[str, Any]) -> Any:
     numba = _numba(function)
+    if not has_internal("numba.core.cpu.CPUTargetOptions._nrt"):
+        options = {name: value for name, value in options.items() if name != "_nrt"}
     kernel = numba.njit(nogil=True, **options)(function)
-    if hasattr(kernel, "_cache"):  # absent with NUMBA_DISABLE_JIT
+    if numba.config.DISABLE_JIT:
+        return kernel
+    if not hasattr(kernel, "_cache"):
+        warn_of_fallback("numba.core.dispatcher.Dispatcher._cache")
+    elif all(has_internal(f"numba.core.{name}") for name in _CACHE_INTERNALS):
         kernel._cache = KernelFiles(numba, function)
         kernel._cache = ForkingCache(kernel)
+    if has_internal("numba.core.dispatcher.Dispatcher.get_call_template"):
         kernel.get_call_template = functools.partial(_call_template, numba, kernel.get_call_template)
     return kernel
 

@@ -28,7 +28,7 @@ from typing import Any
 from tokenmill.child_python import python_command
 from tokenmill.native import optional
 from tokenmill.native.cache import is_stored, own_folders
-from tokenmill.native.compiling import start_child
+from tokenmill.native.compiling import ForkingCache, start_child
 
 __all__ = ["compile_ahead", "needs_compiling"]
 
@@ -110,6 +110,8 @@ def main(names: Sequence[str]) -> None:
             except BlockingIOError:
                 return
         wanted = [kernel_and_types(line) for line in signatures(set(names))]
+        if not all(isinstance(getattr(kernel, "_cache", None), ForkingCache) for kernel, _ in wanted):
+            return  # nothing would be stored
         missing = [(kernel, types) for kernel, types in wanted if kernel._cache.find(types) is None]
         _compile([functools.partial(kernel.compile, types) for kernel, types in missing])
 

@@ -289,7 +289,8 @@ def _disable_resends(client: Any) -> None:
     """
     http = getattr(getattr(client, "_endpoint", None), "http_session", None)
     for session in (getattr(http, "_sessions", None) or {}).values():
-        session._retry_connection = False
+        if hasattr(session, "_retry_connection"):
+            session._retry_connection = False
 
 
 def _raise_classified(error: Exception, url: str) -> None:

@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, distributed
 
 from tokenmill.errors import GangError
+from tokenmill.internals import has_internal
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.messages import decode_message, encode_message
 from tokenmill.parallel.own_time import OwnTime
@@ -322,7 +323,8 @@ class World:
         """
         if self._connected and distributed.is_initialized() and distributed.get_backend() == "nccl":
             self._connected = False
-            distributed.distributed_c10d._abort_process_group()
+            if has_internal("torch.distributed.distributed_c10d._abort_process_group"):
+                distributed.distributed_c10d._abort_process_group()
 
     def __enter__(self) -> "World":
         return self
@@ -346,7 +348,8 @@ def _nccl_options(timeout: datetime.timedelta) -> Any:
     Otherwise a matmul that is launched next may fill the GPU first, and nothing overlaps (pytorch#143890).
     """
     options = distributed.ProcessGroupNCCL.Options(is_high_priority_stream=True)
-    options._timeout = timeout
+    if hasattr(options, "_timeout"):  # torch sets it too, but warns if it was another
+        options._timeout = timeout
     return options
 
 
@@ -463,6 +466,9 @@ def start_batched(tensor: Tensor, output: Tensor, group: Group) -> PendingCollec
     collective = _ALL_GATHER if gathers else _REDUCE_SCATTER
 
     def coalesce() -> _Works:
+        if not has_internal("torch.distributed.distributed_c10d._coalescing_manager"):
+            pairs = zip(output, tensor, strict=True)
+            return _Works([collective(*pair, group=group.handle, async_op=True) for pair in pairs])
         with distributed.distributed_c10d._coalescing_manager(group.handle, async_ops=True) as manager:
             for result, row in zip(output, tensor, strict=True):
                 collective(result, row, group=group.handle, async_op=True)

@@ -14,6 +14,8 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
+from tokenmill.internals import has_internal
+
 __all__ = [
     "GradientSink",
     "GradientTarget",
@@ -48,6 +50,8 @@ class GradientSink:
 
     def claim(self) -> GradientTarget | None:
         """Return the place of the gradient, which the caller must then write."""
+        if not has_internal("torch.autograd._is_checkpoint_valid"):
+            return None  # autograd then accumulates the gradient itself
         find_target = self._find_target()
         # It is false in torch.autograd.grad, by which a custom layer or loss asks for a gradient of its own.
         accumulates = torch.autograd._is_checkpoint_valid()  # type: ignore[no-untyped-call]  # torch's

@@ -13,9 +13,9 @@ depend on the model alone, never on which gradients a rank has.
 import functools
 from collections.abc import Callable
 
-import torch
 from torch import Tensor, nn
 
+from tokenmill.internals import require_internal
 from tokenmill.parallel.sharded_gradients import ShardedGradients
 from tokenmill.parallel.sharded_weights import EMBEDDING, HEAD, ShardedWeights, units_of
 
@@ -87,7 +87,8 @@ class UnitPasses:
     def _start_backward(self, place: int, _: Tensor) -> None:
         if self._num_open is None:
             self._num_open = len(self._units)
-            torch.autograd.Variable._execution_engine.queue_callback(self._finish_backward)
+            name = "torch.autograd.Variable._execution_engine.queue_callback"
+            require_internal(name, "the backward pass of sharded parameters")(self._finish_backward)
         self._close(place + 1)
         if self._units[place] != self._unread:
             self._weights.gather(self._units[place])

@@ -10,6 +10,7 @@ import torch
 
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError
+from tokenmill.internals import has_internal
 from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.parallel.devices import takes_gpu_paths, threads
 from tokenmill.training.trainer_config import MatmulPrecision
@@ -51,7 +52,7 @@ def allow_varying_sizes(device: torch.device) -> None:
     The rows of sharded experts differ in every pass, and would leave fixed segments in fragments.
     """
     is_set = variable("PYTORCH_ALLOC_CONF") or variable("PYTORCH_CUDA_ALLOC_CONF")
-    if device.type == "cuda" and not is_set:
+    if device.type == "cuda" and not is_set and has_internal("torch._C._accelerator_setAllocatorSettings"):
         torch._C._accelerator_setAllocatorSettings("expandable_segments:True")
 
 

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils import checkpoint as recomputation
 
+from tokenmill.internals import has_internal
 from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.models.attention import ForwardContext
 from tokenmill.models.experts import Experts
@@ -157,4 +158,4 @@ def _second_pass(block: _Part, inner: _Context) -> Iterator[None]:
 @functools.cache
 def _saved_ops(names: tuple[str, ...]) -> list[Any]:
     """Operations whose outputs selective recomputation saves."""
-    return [getattr(torch.ops.aten, name).default for name in names]
+    return [getattr(torch.ops.aten, name).default for name in names if has_internal(f"torch.ops.aten.{name}")]

@@ -17,6 +17,7 @@ from tokenmill.data.extraction.fast.text import main_text
 from tokenmill.data.extraction.prepare import prepare_html, restore_text
 from tokenmill.data.extraction.tables import without_layout
 from tokenmill.data.text.caching import MAX_CACHED_CHARACTERS
+from tokenmill.internals import has_internal
 from tokenmill.native import optional
 
 __all__ = ["Extractor", "fast"]
@@ -69,8 +70,8 @@ def trafilatura(options: frozenset[str]) -> Extractor:
 def _plain_elements() -> None:
     """Skip the parser's per-element class lookup in Python, which trafilatura does not need."""
     etree, html = optional("lxml.etree", "HTML extraction"), optional("lxml.html", "HTML extraction")
-    parser: Any = getattr(optional("trafilatura.utils", "HTML extraction"), "HTML_PARSER", None)
-    if parser is not None:
+    if has_internal("trafilatura.utils.HTML_PARSER.set_element_class_lookup"):
+        parser = optional("trafilatura.utils", "HTML extraction").HTML_PARSER
         parser.set_element_class_lookup(
             etree.ElementDefaultClassLookup(
                 element=html.HtmlElement,
@@ -87,11 +88,14 @@ def _cache_xpaths() -> None:
 
     Regular expressions in XPath take a third of an extraction's time.
     """
-    expressions_of = vars(optional("trafilatura.xpaths", "HTML extraction"))
-    for expressions in [value for name, value in expressions_of.items() if name.endswith("_XPATH")]:
-        expressions[:] = [
-            Selection(item.path) if _SINGLE_ELEMENT.match(item.path) else item for item in expressions
-        ]
+    if not has_internal("trafilatura.xpaths"):
+        return
+    for name, expressions in vars(optional("trafilatura.xpaths", "HTML extraction")).items():
+        if not name.endswith("_XPATH") or not isinstance(expressions, list):
+            continue
+        for index, item in enumerate(expressions):
+            if _SINGLE_ELEMENT.match(getattr(item, "path", "")):
+                expressions[index] = Selection(item.path)
 
 
 class Selection:

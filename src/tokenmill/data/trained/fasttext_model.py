@@ -179,8 +179,8 @@ class _Wrapped:
     """A model scored by the fastText package, loaded from a local path."""
 
     def __init__(self, path: str) -> None:
-        fasttext = optional("fasttext.FastText", "this kind of fastText model", "classifiers")
-        self._model = fasttext._FastText(model_path=path)
+        fasttext = optional("fasttext", "this kind of fastText model", "classifiers")
+        self._model = fasttext.load_model(path)
         self.labels = tuple(label.removeprefix(LABEL_PREFIX) for label in self._model.get_labels())
 
     def best(self, text: str) -> tuple[str, float]:
@@ -191,8 +191,11 @@ class _Wrapped:
 
     def _predict(self, text: str, top_k: int) -> dict[str, float]:
         line = text.encode("utf-8", "replace").decode().replace("\n", " ") + "\n"
-        # the wrapper's own predict fails with numpy 2, the bound method does not
-        predictions = self._model.f.predict(line, top_k, 0.0, "strict")
+        if hasattr(self._model, "f"):  # in 0.9.3 the public predict fails with numpy 2
+            predictions = self._model.f.predict(line, top_k, 0.0, "strict")
+        else:
+            labels, scores = self._model.predict(line[:-1], top_k)
+            predictions = zip(scores, labels, strict=True)
         return {str(label).removeprefix(LABEL_PREFIX): min(float(score), 1.0) for score, label in predictions}
 
 

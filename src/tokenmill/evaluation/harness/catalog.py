@@ -11,6 +11,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError, MissingExtraError, VersionError
 from tokenmill.evaluation.tasks.cache import cache_folder
+from tokenmill.internals import require_internal
 from tokenmill.native import optional
 from tokenmill.values import nearest
 
@@ -37,6 +38,12 @@ def lm_eval(module: str) -> Any:
     """Import a module of lm-eval; raises as ``harness_version`` does."""
     harness_version()
     return optional(f"lm_eval.{module}", _PURPOSE, "harness")
+
+
+def lm_eval_internal(name: str) -> Any:
+    """Return a private class or function of ``lm_eval.tasks``; raises VersionError if there is none."""
+    lm_eval("tasks")
+    return require_internal(f"lm_eval.tasks.{name}", _PURPOSE)
 
 
 @functools.cache
@@ -100,11 +107,13 @@ def task_manager(include: Sequence[str] = (), metadata: Mapping[str, Any] | None
     for folder in include:
         if not Path(folder).is_dir():
             raise InputError("no folder of task files", where="include", got=folder)
-    index, root = lm_eval("tasks._index"), package_folder()
+    new_entry = lm_eval_internal("_index.Entry")
+    kinds = lm_eval_internal("_index.Kind")
+    root = package_folder()
     folders = [Path(folder).resolve() for folder in include]
     manager = lm_eval("tasks").TaskManager(include_path=folders, include_defaults=False, metadata=metadata)
     for name, (kind, path, tags) in _index().items():
-        entry = index.Entry(name, index.Kind[kind], root / path if path else None, tags=set(tags))
+        entry = new_entry(name, kinds[kind], root / path if path else None, tags=set(tags))
         manager.task_index.setdefault(name, entry)
     return manager
 
@@ -119,7 +128,7 @@ def _index() -> dict[str, tuple[str, str, list[str]]]:
     if not storage.exists(url):
         entries = {
             name: (one.kind.name, str(one.yaml_path.relative_to(root) if one.yaml_path else ""), [*one.tags])
-            for name, one in lm_eval("tasks._index").TaskIndex.build([root / "tasks"]).items()
+            for name, one in lm_eval_internal("_index.TaskIndex.build")([root / "tasks"]).items()
         }
         storage.write_atomic(url, storage.dump_json(entries))
     own = {path.stem: ("TASK", str(path), list[str]()) for path in _OWN_TASKS.glob("*.yaml")}

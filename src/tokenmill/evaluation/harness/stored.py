@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill.errors import ConfigError
-from tokenmill.evaluation.harness.catalog import lm_eval, package_folder
+from tokenmill.evaluation.harness.catalog import lm_eval, lm_eval_internal, package_folder
 from tokenmill.evaluation.harness.folder import HarnessItem
 
 __all__ = ["files_of", "restore_group", "restore_task", "store_group", "store_task"]
@@ -135,5 +135,5 @@ def _decode(value: Any) -> Any:
         return {key: _decode(each) for key, each in value.get(_PAIRS, value.items())}
     if "module" in value:
         return getattr(importlib.import_module(value["module"]), value[_FUNCTION])
-    module = lm_eval("tasks._yaml_loader")._load_module_with_cache(package_folder() / value["file"])
+    module = lm_eval_internal("_yaml_loader._load_module_with_cache")(package_folder() / value["file"])
     return getattr(module, value[_FUNCTION])

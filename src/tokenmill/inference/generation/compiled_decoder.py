@@ -15,6 +15,7 @@ from torch import Tensor
 
 from tokenmill.errors import ConfigError
 from tokenmill.inference.generation.paged_cache import PagedSpan, PageMemory
+from tokenmill.internals import require_internal
 from tokenmill.kernels.attention import ScoreOptions, attention
 from tokenmill.kernels.jit import power_of_two
 from tokenmill.models.rope import all_tables
@@ -47,10 +48,12 @@ class CompiledDecoder:
             sizes = config.of_layer(layer)
             like = model.embed.weight.new_empty(0, sizes.num_kv_heads, sizes.head_dim)
             memory.of(layer, like, like)
+        self._mark_dynamic = require_internal("torch._dynamo.mark_dynamic", "compiled decoding")
+        compiler_error = require_internal("torch._dynamo.exc.BackendCompilerFailed", "compiled decoding")
         self._graph = torch.compile(self._forward, fullgraph=True)
         try:
             self.read([0], [PagedSpan(pages=[0], start=0, end=1)], [1])
-        except torch._dynamo.exc.BackendCompilerFailed as error:
+        except compiler_error as error:
             raise ConfigError(
                 "torch cannot compile the model here",
                 where="compile",
@@ -75,8 +78,8 @@ class CompiledDecoder:
             torch.tensor(np.ascontiguousarray(each[rows]), device=self._device)
             for each in (tokens_b3, slots_bk)
         ]
-        torch._dynamo.mark_dynamic(inputs[0], 0)
-        torch._dynamo.mark_dynamic(inputs[1], (0, 1))
+        self._mark_dynamic(inputs[0], 0)
+        self._mark_dynamic(inputs[1], (0, 1))
         logits_bv, states_bh = self._graph(*inputs)
         return logits_bv[: len(ids)], states_bh[: len(ids)]
 

@@ -110,7 +110,7 @@ def quantise_layers(model: Transformer, kind: str) -> None:
         ConfigError: the model cannot be quantised.
     """
     check_quantisable(model.config, kind)
-    if model.chunk.has_head and not isinstance(model._modules.get("head"), QuantisedLinear):
+    if model.chunk.has_head and not isinstance(dict(model.named_children()).get("head"), QuantisedLinear):
         head = QuantisedLinear(model.head_weight, None, "int8")
         setattr(model, "head", head)  # noqa: B010 - it is declared as a ColumnLinear
     for parent, name, layer in linear_layers(model.layers):

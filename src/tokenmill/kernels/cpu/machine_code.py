@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from tokenmill.internals import require_internal
 from tokenmill.native import optional
 
 __all__ = [
@@ -33,8 +34,9 @@ __all__ = [
 
 _PURPOSE = "decoding on a CPU"
 _ir, _llvm = optional("llvmlite.ir", _PURPOSE), optional("llvmlite.binding", _PURPOSE)
-_codegen = optional("numba.core.codegen", _PURPOSE)
-_compiler = optional("numba.core.compiler_lock", _PURPOSE).global_compiler_lock
+_config = optional("numba", _PURPOSE).config
+_host_features = require_internal("numba.core.codegen.get_host_cpu_features", _PURPOSE)
+_compiler = require_internal("numba.core.compiler_lock.global_compiler_lock", _PURPOSE)
 
 LANES = 16
 vector: Callable[[Any, int], Any] = _ir.VectorType
@@ -73,10 +75,10 @@ class Processor:
 @functools.cache
 def host() -> Processor:
     """This processor, unless NUMBA_CPU_NAME and NUMBA_CPU_FEATURES name another."""
-    name, features = _codegen.config.CPU_NAME, _codegen.config.CPU_FEATURES
+    name, features = _config.CPU_NAME, _config.CPU_FEATURES
     return Processor(
         _llvm.get_host_cpu_name() if name is None else name,
-        _codegen.get_host_cpu_features() if features is None else features,
+        _host_features() if features is None else features,
     )
 
 

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from tokenmill.internals import has_internal
 from tokenmill.kernels.jit import Value, constexpr, divide_up, jit, tl, use_triton
 from tokenmill.kernels.libraries.checks import LibraryCheck
 
@@ -80,6 +81,8 @@ def _quantize(matrix: Tensor, dtype: torch.dtype) -> Quantized:
 
 def _multiply(left: Quantized, right: Quantized, dtype: torch.dtype) -> Tensor:
     """Return left rightᵀ."""
+    if not has_internal("torch._scaled_mm"):
+        return (left.values.float() @ right.values.float().t() * (left.scale * right.scale)).to(dtype)
     return torch._scaled_mm(left.values, right.values.t(), left.scale, right.scale, out_dtype=dtype)
 
 

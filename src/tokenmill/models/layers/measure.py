@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode
 
 from tokenmill.errors import TokenmillError
+from tokenmill.internals import require_internal
 from tokenmill.models.layers.protocol import Layer
 from tokenmill.models.layers.sizes import ForwardCosts, ParameterShard
 from tokenmill.models.parameters import exact_names, fill_buffers, initialise, set_dtype
@@ -25,6 +25,7 @@ from tokenmill.parallel.layout import Layout
 
 __all__: list[str] = []
 
+_DispatchMode: Any = require_internal("torch.utils._python_dispatch.TorchDispatchMode", "custom layers")
 _DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
 _MATMULS = ("mm", "bmm", "addmm", "baddbmm")
 _CPU_LENGTHS = (16, 32, 48, 64)
@@ -143,11 +144,11 @@ def random_inputs(config: TransformerConfig, batch: int, seq_len: int, dtype: to
     return torch.randn(batch, seq_len, config.hidden_size, generator=generator).to(dtype)
 
 
-class _Outputs(TorchDispatchMode):
+class _Outputs(_DispatchMode):  # type: ignore[misc]  # torch's class is looked up at run time
     """Records the sizes of the activations that operations return."""
 
     def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]  # torch's
+        super().__init__()
         self.products = 0
         self.largest = 0
 

@@ -81,7 +81,7 @@ def local_buffers(chunks: Iterable[nn.Module], layout: Layout) -> list[LocalTens
 
 def _is_persistent(chunk: nn.Module, name: str) -> bool:
     owner, _, own_name = name.rpartition(".")
-    return own_name not in chunk.get_submodule(owner)._non_persistent_buffers_set
+    return own_name in chunk.get_submodule(owner).state_dict(keep_vars=True)
 
 
 def tensors_to_write(held: Sequence[LocalTensor]) -> list[LocalTensor]:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import torch
 from torch import Tensor
 
+from tokenmill.internals import has_internal
 from tokenmill.parallel.collectives import Group, all_reduce, gather_objects
 
 __all__: list[str] = []
@@ -56,6 +57,8 @@ def _norms(tensors: list[Tensor]) -> Tensor:
     for index, tensor in enumerate(tensors):
         if tensor.is_cpu and tensor.numel() > _MAX_CPU_VALUES:  # the norm of its parts' norms
             tensors[index] = _norms(list(torch.split(tensor.flatten(), _MAX_CPU_VALUES)))
+    if not has_internal("torch._foreach_norm"):
+        return torch.stack([torch.linalg.vector_norm(tensor, dtype=torch.float64) for tensor in tensors])
     return torch.stack(torch._foreach_norm(tensors, 2, dtype=torch.float64))
 
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from tokenmill.internals import has_internal
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, Update, choose_update
 from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.data_parallel import ParameterRows
@@ -158,7 +159,10 @@ class AdamW:
     def _shorten(self, names: Sequence[str]) -> None:
         """Round the masters of short parameters into their rows."""
         short = [name for name in names if self._masters[name].dtype != self._values[name].dtype]
-        if short:
+        if not has_internal("torch._foreach_copy_"):
+            for name in short:
+                self._values[name].copy_(self._masters[name])
+        elif short:
             torch._foreach_copy_(
                 [self._values[name] for name in short], [self._masters[name] for name in short]
             )

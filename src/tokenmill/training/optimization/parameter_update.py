@@ -4,15 +4,16 @@ Such optimizers create their state in their first step, but a checkpoint is load
 on a scratch copy finds out what the state consists of, and tensors for it are allocated at once.
 """
 
+import functools
 from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils import _pytree
 
 from tokenmill.custom import source_of
 from tokenmill.errors import ConfigError
+from tokenmill.internals import require_internal
 from tokenmill.training.optimization.class_options import checked_options, find_optimizer, options_of
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 
@@ -102,18 +103,18 @@ class ParameterUpdate:
         leaves = {**self._constants, **self.state}
         for name in self._constants.keys() & self.state.keys():
             leaves[name] = type(self._constants[name])(self.state[name].item())
-        state = _pytree.tree_unflatten([leaves[name] for name in self._forms], self._tree)
+        state = _pytree("tree_unflatten")([leaves[name] for name in self._forms], self._tree)
         self._optimizer.param_groups[0].update(state.pop(_GROUP))
         self._optimizer.state[self._parameter] = state
 
-    def _take_state(self) -> tuple[dict[str, Any], _pytree.TreeSpec]:
+    def _take_state(self) -> tuple[dict[str, Any], Any]:
         """Return the state's leaves by name and their nesting, and let go of values and gradient."""
         group = self._optimizer.param_groups[0]
         added = {key: value for key, value in group.items() if key not in self._initial_group}
         state = {**self._optimizer.state.pop(self._parameter, {}), _GROUP: added}
         self._parameter.grad = None
         self._parameter.data = self._parameter.new_empty(0)
-        leaves, tree = _pytree.tree_flatten_with_path(state)
+        leaves, tree = _pytree("tree_flatten_with_path")(state)
         return {"_".join(str(key).strip("[]'.") for key in path): leaf for path, leaf in leaves}, tree
 
     def _keep(self, leaves: dict[str, Any]) -> None:
@@ -132,6 +133,11 @@ class ParameterUpdate:
                 kept.fill_(leaves[name])
             elif leaves[name] is not kept:
                 kept.copy_(leaves[name].detach())
+
+
+@functools.cache
+def _pytree(function: str) -> Any:
+    return require_internal(f"torch.utils._pytree.{function}", "an optimizer that is named by its class")
 
 
 def _form(leaf: Any) -> str:

@@ -1,0 +1,212 @@
+"""Without a private part of a library, results stay the same, or an error says what to install."""
+
+import ast
+import pkgutil
+import runpy
+import sys
+import types
+from pathlib import Path
+
+import pytest
+import torch
+
+from tokenmill import internals, native
+from tokenmill.data.extraction import extractors
+from tokenmill.data.trained import fasttext_model
+from tokenmill.errors import VersionError
+from tokenmill.evaluation.harness import catalog, stored
+from tokenmill.kernels import adamw, attention, attention_cuda, swiglu
+from tokenmill.kernels.matmuls import fp8
+from tokenmill.native.compiling import ForkingCache
+from tokenmill.parallel import collectives, linear, unit_passes
+from tokenmill.training import compute_settings, recompute
+from tokenmill.training.optimization import clipping, parameter_update
+
+PACKAGE = Path(internals.__file__).parent
+
+
+@pytest.fixture
+def take_away(monkeypatch):
+    """Removes a dotted name from its library until the test ends."""
+
+    def remove(name):
+        monkeypatch.setattr(internals, "_verdicts", {})
+        path, _, last = name.rpartition(".")
+        if path != "torch.ops.aten":
+            monkeypatch.delattr(pkgutil.resolve_name(path), last)
+            return
+        kind = type(torch.ops.aten)
+        find = kind.__getattr__  # it would make the operator anew
+        monkeypatch.delattr(torch.ops.aten, last)
+        monkeypatch.setattr(kind, "__getattr__", lambda ops, key: find(ops, key.replace(last, "removed")))
+
+    return remove
+
+
+def gradients(function, count):
+    inputs = [torch.randn(1, 2, 8, 4, dtype=torch.float64, requires_grad=True) for _ in range(count)]
+    return torch.autograd.grad(function(*inputs).square().sum(), inputs)
+
+
+def adamw_step():
+    lists = {name: [torch.rand(9)] for name in ("masters", "means", "squares", "gradients")}
+    constants = adamw.AdamWConstants(**dict.fromkeys(adamw.AdamWConstants.__annotations__, 0.5))
+    adamw.update_together(adamw.Tensors(**lists), constants)
+    return lists
+
+
+def fp8_product():
+    pair = [fp8.quantize_reference(torch.rand(16, 16), torch.float8_e4m3fn) for _ in range(2)]
+    return fp8._multiply(*pair, torch.float32)
+
+
+COMPUTATIONS = {
+    **{f"torch._foreach_{name}": adamw_step for name in adamw._FOREACH},
+    "torch._foreach_norm": lambda: clipping._norms([torch.randn(3, 4), torch.randn(5)]),
+    "torch._scaled_mm": fp8_product,
+    "torch._softmax_backward_data": lambda: gradients(attention._CausalByHand.apply, 3),
+    "torch.ops.aten.silu_backward": lambda: gradients(swiglu._SwiGLUByHand.apply, 2),
+    "torch.ops.aten._scaled_dot_product_flash_attention_for_cpu": lambda: attention.attention_with_lse(
+        *torch.randn(3, 1, 2, 8, 4, dtype=torch.float64), causal=True
+    ),
+}
+
+
+@pytest.mark.parametrize("name", COMPUTATIONS)
+def test_a_fallback_computes_the_same_and_warns_once(name, take_away, caplog):
+    torch.default_generator.manual_seed(0)
+    expected = COMPUTATIONS[name]()
+    take_away(name)
+    for _ in range(2):
+        torch.default_generator.manual_seed(0)
+        torch.testing.assert_close(COMPUTATIONS[name](), expected, rtol=1e-5, atol=1e-5)
+    assert caplog.text.count(name) == 1
+
+
+def test_the_installed_libraries_need_no_fallback():
+    names = [f"numba.core.{name}" for name in native._CACHE_INTERNALS]
+    for path in PACKAGE.rglob("*.py"):
+        source = path.read_text()
+        if "_internal(" not in source:
+            continue
+        for node in ast.walk(ast.parse(source)):
+            match node:
+                case ast.Call(ast.Name("has_internal" | "require_internal"), [ast.Constant(name), *_]):
+                    names.append(name)
+    assert "torch._foreach_norm" in names
+    assert [name for name in names if not internals.has_internal(name)] == []
+
+
+@pytest.mark.parametrize("operator", attention_cuda._ARGUMENTS)
+def test_attention_on_a_gpu_passes_over_a_missing_operator(operator, take_away):
+    assert attention_cuda._has_operator(operator)
+    take_away(f"torch.ops.aten.{operator}")
+    query = types.SimpleNamespace(is_cuda=True, shape=(1, 2, 8, 64))
+    takes = attention_cuda.has_flash if "flash" in operator else attention_cuda.has_efficient
+    assert not takes((query, query, query), None)
+
+
+@pytest.mark.parametrize(("arguments", "fits"), [("self mat2", True), ("mat2 self", False), ("self", False)])
+def test_an_operator_with_other_arguments_counts_as_missing(arguments, fits, monkeypatch):
+    monkeypatch.setattr(internals, "_verdicts", {})
+    assert internals.has_internal("torch.ops.aten.mm", arguments) == fits
+
+
+def test_recomputation_saves_the_operators_that_exist(take_away):
+    take_away("torch.ops.aten._grouped_mm")
+    assert recompute._saved_ops.__wrapped__(("mm", "_grouped_mm")) == [torch.ops.aten.mm.default]
+
+
+def test_the_allocator_keeps_its_settings(take_away):
+    take_away("torch._C._accelerator_setAllocatorSettings")
+    compute_settings.allow_varying_sizes(torch.device("cuda"))
+
+
+def test_a_gradient_is_left_to_autograd(take_away):
+    class Bucket:
+        def find(self, name):
+            return name
+
+    bucket = Bucket()
+    sink = linear.GradientSink(torch.ones(1), "target", bucket.find)
+    assert sink.claim() == "target"
+    take_away("torch.autograd._is_checkpoint_valid")
+    assert sink.claim() is None
+
+
+def test_rows_are_gathered_one_by_one(take_away, monkeypatch):
+    take_away("torch.distributed.distributed_c10d._coalescing_manager")
+    monkeypatch.setattr(collectives, "_ALL_GATHER", lambda out, row, **_: out.copy_(row.repeat(2)))
+    monkeypatch.setattr(collectives, "_begin", lambda kind, group, start: start())
+    rows = torch.randn(3, 2)
+    output = torch.empty(3, 4)
+    collectives.start_batched(rows, output, types.SimpleNamespace(handle=None))
+    assert torch.equal(output, rows.repeat(1, 2))
+
+
+def test_abort_leaves_collectives_to_their_timeout(take_away, monkeypatch, caplog):
+    take_away("torch.distributed.distributed_c10d._abort_process_group")
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
+    monkeypatch.setattr(torch.distributed, "get_backend", lambda: "nccl")
+    collectives.World.abort(types.SimpleNamespace(_connected=True))
+    assert "_abort_process_group" in caplog.text
+
+
+def test_numba_compiles_without_the_cache(take_away):
+    def double(value):
+        return 2 * value
+
+    assert isinstance(native._dispatcher(double, {})._cache, ForkingCache)
+    take_away("numba.core.compiler.CompileResult._rebuild")
+    kernel = native._dispatcher(double, {})
+    assert not isinstance(kernel._cache, ForkingCache)
+    assert kernel(21) == 42
+
+
+def test_trafilatura_extracts_without_its_patches(take_away, monkeypatch):
+    take_away("trafilatura.xpaths")
+    monkeypatch.setitem(sys.modules, "trafilatura.xpaths", None)
+    with monkeypatch.context() as patch:  # trafilatura itself needs its parser afterwards
+        patch.delattr("trafilatura.utils.HTML_PARSER")
+        patch.setattr(extractors, "_cache_xpaths", extractors._cache_xpaths.__wrapped__)
+        extract = extractors.trafilatura(frozenset())
+    text = " ".join(["The river rose through the night."] * 12)
+    assert extract(f"<html><body><article><p>{text}</p></article></body></html>") == text
+
+
+def test_fasttext_predicts_by_its_public_method(monkeypatch):
+    model = types.SimpleNamespace(get_labels=list, predict=lambda line, count: ([f"__label__{line}"], [0.5]))
+    monkeypatch.setitem(sys.modules, "fasttext", types.SimpleNamespace(load_model=lambda path: model))
+    assert fasttext_model._Wrapped("model.bin").best("a\nb") == ("a b", 0.5)
+
+
+def start_backward():
+    unit_passes.UnitPasses._start_backward(types.SimpleNamespace(_num_open=None, _units=[]), 0, None)
+
+
+def importing(path):
+    return lambda: runpy.run_path(str(PACKAGE / path))
+
+
+REQUIRED = {
+    "torch.autograd.Variable._execution_engine": start_backward,
+    "torch.utils._pytree.tree_unflatten": lambda: parameter_update._pytree.__wrapped__("tree_unflatten"),
+    "torch.utils._python_dispatch.TorchDispatchMode": importing("models/layers/measure.py"),
+    "numba.core.codegen.get_host_cpu_features": importing("kernels/cpu/machine_code.py"),
+    "lm_eval.tasks._index.Entry": catalog.task_manager,
+    "lm_eval.tasks._yaml_loader._load_module_with_cache": lambda: stored._decode(
+        {stored._FUNCTION: "score", "file": "utils.py"}
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.slow] if "lm_eval" in name else []) for name in REQUIRED]
+)
+def test_an_error_names_what_is_missing_and_the_pinned_release(name, take_away):
+    pkgutil.resolve_name("torch.utils.flop_counter")  # torch's own modules import what is taken away
+    take_away(name)
+    with pytest.raises(VersionError, match=name) as caught:
+        REQUIRED[name]()
+    pin = caught.value.fix.split()[-1].strip("'").replace("_", "-")
+    assert pin in (Path(__file__).parents[1] / "constraints.txt").read_text().splitlines()
