@@ -3,14 +3,16 @@
 #
 #   tools/environment.sh               what tools/quickstart needs; no compiler
 #   tools/environment.sh --all         also what tools/test needs; some of it is compiled from C++
+#   tools/environment.sh --versions newest    the same in .cache/versions/newest, with today's releases
+#   tools/environment.sh --versions lowest    the same in .cache/versions/lowest, with the bounds of pyproject.toml
 #   PYTHON=python3.12 tools/environment.sh
 #
 # .venv/made_from names the pins, the project's dependencies and the interpreter that it was made from, and which
 # of the two environments it is. pip's settings (index, find-links, constraints) are the user's own.
+# uv installs the packages, with those settings. If it fails for .venv, pip takes over.
 set -eu
 cd "$(dirname "$0")/.."
 python=${PYTHON:-python3}
-log=.cache/environment.log
 
 say() {
     printf '%s\n' "$1" >&2
@@ -20,11 +22,20 @@ fail() {
     exit 1
 }
 
+part=all
+extras=data,train,languages,gguf,serve,structured,s3,mpi,classifiers,fla,dev
+versions=pinned
+venv=.venv
+log=.cache/environment.log
 case "$*" in
 '') part=quickstart extras=data,train ;;
---all) part=all extras=data,train,languages,gguf,serve,structured,s3,mpi,classifiers,fla,dev ;;
-*) fail "unknown: $*; it takes --all, or nothing" ;;
+--all) ;;
+'--versions newest' | '--versions lowest') versions=$2 venv=.cache/versions/$2 log=.cache/versions/$2.log ;;
+*) fail "unknown: $*; it takes --all, --versions newest, --versions lowest, or nothing" ;;
 esac
+if [ "$versions" != pinned ] && [ -z "${PYTHON:-}" ] && [ -x "$venv/bin/python" ]; then
+    python=$venv/bin/python # the interpreter that was chosen last
+fi
 
 command -v "$python" >/dev/null 2>&1 ||
     fail "there is no $python on PATH: install Python 3.11 or newer, or name it: PYTHON=/path/to/python3"
@@ -39,9 +50,10 @@ text = pathlib.Path(sys.argv[1]).read_text() + repr(parts)
 print(hashlib.sha256(text.encode()).hexdigest())
 CODE
 )
+if [ "$versions" = newest ]; then wanted="$wanted $(date +%F)"; fi # tomorrow there are newer ones
 is_made() { # the larger environment has all that the smaller one has
-    [ -x .venv/bin/python ] || return 1
-    case "$(cat .venv/made_from 2>/dev/null || true)" in
+    [ -x "$venv/bin/python" ] || return 1
+    case "$(cat "$venv/made_from" 2>/dev/null || true)" in
     "$wanted $part" | "$wanted all") ;;
     *) return 1 ;;
     esac
@@ -61,18 +73,19 @@ fi
 began=$(date +%s)
 progress() { # one line: seconds, packages, size
     now="$(($(date +%s) - began)) s"
-    size="$(du -sm .venv 2>/dev/null | cut -f 1) MB"
+    size="$(du -sm "$venv" 2>/dev/null | cut -f 1) MB"
     total=$(sed -n 's/^Installing collected packages: //p' "$log" | tr ',' '\n' | grep -c .) || true
     if [ "$total" -gt 0 ]; then
-        done=$(find .venv/lib -maxdepth 4 -name '*.dist-info' -newer .venv/started | grep -c .) || true
+        done=$(find "$venv/lib" -maxdepth 4 -name '*.dist-info' -newer "$venv/started" | grep -c .) || true
         say "  $now: $done of $total packages installed, $size"
     else
-        found=$(grep -cE '^(Collecting|Processing) ' "$log") || true
-        last=$(grep -E '^ *(Collecting|Processing|Downloading|Building|WARNING: Retrying) ' "$log" | tail -n 1 |
-            sed 's/^ *//; s|^Processing .*/|Processing |' | cut -c 1-70)
+        found=$(sed -n 's/^Resolved \([0-9]*\) .*/\1/p' "$log") # by uv
+        [ -n "$found" ] || found=$(grep -cE '^(Collecting|Processing) ' "$log") || true
+        last=$(grep -E '^ *(Collecting|Processing|Download(ing|ed)|Building|Built|WARNING: Retrying) ' "$log" |
+            tail -n 1 | sed 's/^ *//; s|^Processing .*/|Processing |' | cut -c 1-70)
         say "  $now: finding and downloading packages, $found so far, $size${last:+; $last}"
     fi
-    if [ -z "${hinted:-}" ] && grep -q '^Collecting nvidia' "$log" && ! command -v nvidia-smi >/dev/null 2>&1; then
+    if [ -z "${hinted:-}" ] && grep -qE '^(Collecting|Downloading) nvidia' "$log" && ! command -v nvidia-smi >/dev/null 2>&1; then
         hinted=yes
         say "  torch brings gigabytes of GPU libraries, and this machine has no GPU: see the head of constraints.txt for the small build"
     fi
@@ -92,29 +105,42 @@ with_progress() { # run a command with its output in the log and a line of progr
     trap - INT TERM HUP
     wait "$job"
 }
+give_up() { # installer
+    sed -nE '/^ *(error|ERROR|×)/,$p' "$log" | tail -n 40 >&2
+    fail "$1 failed: see above, and all of it in $log; without network, point PIP_INDEX_URL or PIP_FIND_LINKS at a mirror"
+}
 
 # one at a time: the second one finds the stamp
-mkdir -p .cache
-exec 9>.cache/environment.lock
+mkdir -p "$(dirname "$log")"
+exec 9>"${log%.log}.lock"
 if command -v flock >/dev/null 2>&1; then
     until flock -w 5 9; do say "  waiting for another tools/environment.sh to end"; done
 fi
 if is_made; then exit 0; fi
 
-say "making .venv with $("$python" -V) from constraints.txt: $extras"
+say "making $venv with $("$python" -V) and the $versions versions: $extras"
 : >"$log"
-.venv/bin/python -c '' 2>/dev/null || with_progress "$python" -m venv --clear .venv || fail "no .venv: $(tail -n 5 "$log")"
-rm -rf .venv/made_from .venv/unpacked
-mkdir -p .venv/unpacked # downloads count in the size that is shown
-touch .venv/started
-# pip leaves a core idle; without bytecode the first call of every command takes twice as long
-.venv/bin/python -m compileall -q src/tokenmill >/dev/null 2>&1 9>&- &
-with_progress env TMPDIR="$PWD/.venv/unpacked" .venv/bin/python -m pip install --disable-pip-version-check --no-compile \
-    --progress-bar off -c constraints.txt -e ".[$extras]" || {
-    sed -nE '/^ *(error|ERROR)/,$p' "$log" | tail -n 40 >&2
-    fail "pip failed: see above, and all of it in $log; without network, point PIP_INDEX_URL or PIP_FIND_LINKS at a mirror"
-}
+if [ "$versions" != pinned ] && [ "$("$venv/bin/python" -V 2>&1)" != "$("$python" -V)" ]; then rm -rf "$venv"; fi
+if ! "$venv/bin/python" -c '' 2>/dev/null; then
+    with_progress "$python" -m venv --clear "$venv" || fail "no $venv: $(tail -n 5 "$log")"
+elif ! "$venv/bin/python" -c 'import pip' 2>/dev/null; then # as after `uv venv`
+    "$venv/bin/python" -m ensurepip --default-pip >/dev/null || fail "no pip in $venv: see above"
+fi
+rm -rf "$venv/made_from" "$venv/unpacked"
+mkdir -p "$venv/unpacked" # pip's downloads count in the size that is shown
+touch "$venv/started"
+# downloads leave a core idle; without bytecode the first call of every command takes twice as long
+"$venv/bin/python" -m compileall -q src/tokenmill >/dev/null 2>&1 9>&- &
+export TMPDIR="$PWD/$venv/unpacked"
+export CXXFLAGS="${CXXFLAGS:--O2 -g0 -DNDEBUG}" # debug symbols would only make the compiler slower
+if ! with_progress "$venv/bin/python" -P tools/lib/uv_install.py "$versions" -e ".[$extras]"; then
+    [ "$versions" = pinned ] || give_up uv
+    mv "$log" .cache/environment-uv.log
+    say "  uv failed, see .cache/environment-uv.log; pip takes over"
+    with_progress "$venv/bin/python" -m pip install --disable-pip-version-check --no-compile --progress-bar off \
+        -c constraints.txt -e ".[$extras]" || give_up pip
+fi
 wait
-rm -rf .venv/unpacked
-printf '%s %s\n' "$wanted" "$part" >.venv/made_from
-say "  $(($(date +%s) - began)) s: .venv is ready, $(du -sm .venv | cut -f 1) MB"
+rm -rf "$venv/unpacked"
+printf '%s %s\n' "$wanted" "$part" >"$venv/made_from"
+say "  $(($(date +%s) - began)) s: $venv is ready, $(du -sm "$venv" | cut -f 1) MB"

@@ -18,9 +18,9 @@ ROOT = Path(__file__).parents[2]
 STUB = """#!/bin/sh
 # Answers as the real interpreter does, but makes an environment whose pip only notes its words.
 if [ "$1" = -m ] && [ "$2" = venv ]; then
-    rm -rf .venv && mkdir -p .venv/bin
-    cp stub_python .venv/bin/python
-    chmod +x .venv/bin/python
+    rm -rf "$4" && mkdir -p "$4/bin"
+    cp stub_python "$4/bin/python"
+    chmod +x "$4/bin/python"
 else
     exec "%s" "$@"
 fi
@@ -30,6 +30,7 @@ fi
 INSTALLED = """#!/bin/sh
 if [ "$1" = -c ]; then exit 0; fi
 echo "$@" >>pip.log
+if [ "$1" = -P ] && [ -n "$UV_STATUS" ]; then exit "$UV_STATUS"; fi
 printf '%s\\n' 'Collecting thing' 'ERROR: No matching distribution found for thing' 'more of it'
 sleep "${PIP_SECONDS:-0}"
 exit ${PIP_STATUS:-0}
@@ -61,13 +62,13 @@ def run(checkout: Path, *options: str, **variables: str) -> tuple[int, str]:
 def installs(checkout: Path) -> list[str]:
     log = checkout / "pip.log"
     lines = log.read_text().splitlines() if log.exists() else []
-    return [line for line in lines if line.startswith("-m pip install ")]
+    return [line for line in lines if line.startswith(("-P tools/lib/uv_install.py ", "-m pip install "))]
 
 
 def test_it_installs_once_and_again_when_the_pins_change(checkout: Path) -> None:
     assert run(checkout)[0] == 0
     assert len(installs(checkout)) == 1
-    assert installs(checkout)[0].endswith("-c constraints.txt -e .[data,train]")
+    assert installs(checkout)[0].endswith("uv_install.py pinned -e .[data,train]")
     assert run(checkout) == (0, "")
     assert len(installs(checkout)) == 1
     with (checkout / "constraints.txt").open("a") as stream:
@@ -95,37 +96,37 @@ def test_every_extra_but_four_is_in_the_larger_one(checkout: Path) -> None:
     assert {*extras, "all", "remote", "spacy", "harness", "encoders"} == set(project["optional-dependencies"])
 
 
-def test_the_pins_satisfy_the_project_and_bound_the_patched_libraries() -> None:
+def test_the_pins_satisfy_the_project_and_no_library_has_an_upper_bound() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     lines = (ROOT / "constraints.txt").read_text().splitlines()
     pairs = [line.split("==") for line in lines if "==" in line and "#" not in line]
     pins = {canonicalize_name(name): Version(version) for name, version in pairs}
-    patched = {
-        "torch",
-        "numba",
-        "trafilatura",
-        "aiobotocore",
-        "aiohttp",
-        "fasttext",
-        "lm-eval",
-        "fla-core",
-        "typer",
-    }
-    bounded = set()
     for group in (project["dependencies"], *project["optional-dependencies"].values()):
         for requirement in map(Requirement, group):
             if pin := pins.get(canonicalize_name(requirement.name)):
                 assert pin in requirement.specifier, requirement
-            if requirement.name in patched:
-                assert f"{pin.major}.{pin.minor + 1}" not in requirement.specifier, requirement
-                bounded.add(requirement.name)
-    assert bounded == patched
+            assert {each.operator for each in requirement.specifier} <= {">=", "!="}, requirement
+
+
+def test_pip_takes_over_if_uv_fails(checkout: Path) -> None:
+    code, text = run(checkout, UV_STATUS="1")
+    assert code == 0
+    assert "uv failed, see .cache/environment-uv.log; pip takes over" in text
+    assert installs(checkout)[1].endswith("-c constraints.txt -e .[data,train]")
+
+
+def test_other_versions_have_their_own_environment_and_never_get_the_pins(checkout: Path) -> None:
+    assert run(checkout, "--versions", "newest", UV_STATUS="1")[0] == 1
+    assert run(checkout, "--versions", "lowest")[0] == 0
+    assert [line.split()[2] for line in installs(checkout)] == ["newest", "lowest"]
+    assert (checkout / ".cache/versions/lowest/made_from").exists()
+    assert not (checkout / ".venv").exists()
 
 
 def test_an_unknown_option_is_refused(checkout: Path) -> None:
     code, text = run(checkout, "--everything")
     assert code == 1
-    assert "unknown: --everything; it takes --all, or nothing" in text
+    assert "unknown: --everything; it takes --all, --versions newest, --versions lowest, or nothing" in text
 
 
 def test_it_says_how_far_it_is(checkout: Path) -> None:
