@@ -17,6 +17,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from lib.known_misses import mark_known_miss
+
 TOOLS = Path(__file__).resolve().parents[1]
 ROOT = TOOLS.parent
 CLUSTER = ROOT / "slurm/local_cluster"
@@ -47,11 +49,14 @@ def format_row(row: Row) -> str:
     """A row as a line of text."""
     keys = [key for key in ("peer", "ratio", "at_least", "at_most") if row.get(key) is not None]
     details = "".join(f", {key.replace('_', ' ')} {row[key]:g}" for key in keys)
+    if "known_miss" in row:
+        details += f"; known to miss that: {row['known_miss']}"
     return f"{'ok ' if row['ok'] else 'NOT'} {row['work']}: {row['value']:g} {row['unit']}".rstrip() + details
 
 
 def report(name: str, rows: Sequence[Row], *, table: bool = False, allow_empty: bool = False) -> int:
     """Print the closing JSON line, with ``table`` after a line per row; returns the exit code."""
+    rows = [mark_known_miss(name, row) for row in rows]
     if table:
         print("\n".join(map(format_row, rows)))
     print(json.dumps({"name": name, "rows": rows}))
