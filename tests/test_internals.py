@@ -2,10 +2,12 @@
 
 import ast
 import pkgutil
+import re
 import runpy
 import sys
 import types
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -21,6 +23,7 @@ from tokenmill.native.compiling import ForkingCache
 from tokenmill.parallel import collectives, linear, unit_passes
 from tokenmill.training import compute_settings, recompute
 from tokenmill.training.optimization import clipping, parameter_update
+from tokenmill.training.tracking import clients
 
 PACKAGE = Path(internals.__file__).parent
 
@@ -180,6 +183,14 @@ def test_fasttext_predicts_by_its_public_method(monkeypatch):
     assert fasttext_model._Wrapped("model.bin").best("a\nb") == ("a b", 0.5)
 
 
+def test_trackio_does_not_guess_its_last_step(monkeypatch):
+    trackio = mock.MagicMock()
+    del trackio.init.return_value._next_step
+    monkeypatch.setitem(sys.modules, "trackio", trackio)
+    with pytest.raises(VersionError, match="_next_step"):
+        clients._Trackio(mock.MagicMock(), 0)
+
+
 def start_backward():
     unit_passes.UnitPasses._start_backward(types.SimpleNamespace(_num_open=None, _units=[]), 0, None)
 
@@ -208,5 +219,5 @@ def test_an_error_names_what_is_missing_and_the_pinned_release(name, take_away):
     take_away(name)
     with pytest.raises(VersionError, match=name) as caught:
         REQUIRED[name]()
-    pin = caught.value.fix.split()[-1].strip("'").replace("_", "-")
+    pin = re.search(r"\w+==[\d.]+", caught.value.fix)[0].replace("_", "-")
     assert pin in (Path(__file__).parents[1] / "constraints.txt").read_text().splitlines()

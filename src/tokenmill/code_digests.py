@@ -17,7 +17,7 @@ from typing import Any
 __all__ = ["MAIN", "class_digests", "main_digest", "module_digests"]
 
 MAIN = "__main__"
-_CONSTANTS = (str, bytes, int, float, complex, type(None))
+_CONSTANTS = (str, bytes, int, float, complex, slice, type(None))  # Python 3.14 folds slices too
 
 
 def class_digests(cls: type) -> dict[str, str]:

@@ -12,6 +12,7 @@ import logging
 from typing import Any
 
 from tokenmill.errors import VersionError
+from tokenmill.installer import install_hint
 
 __all__: list[str] = []
 
@@ -77,7 +78,7 @@ def missing_internal(name: str, purpose: str) -> VersionError:
         where=purpose,
         expected=f"a release with {name}",
         got=_installed_release(name),
-        fix=f"pip install '{package}=={TESTED_VERSIONS[package]}'",
+        fix=install_hint(f"{package}=={TESTED_VERSIONS[package]}"),
     )
 
 

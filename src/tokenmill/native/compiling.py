@@ -13,6 +13,7 @@ import hashlib
 import os
 import signal
 import threading
+import warnings
 from collections.abc import Callable, Iterator
 from io import TextIOWrapper
 from pathlib import Path
@@ -144,7 +145,10 @@ def start_child(work: Callable[[], object]) -> int:
     for listener in _listeners:
         listener()
     before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    child = os.fork()
+    with warnings.catch_warnings():
+        # Python 3.12 warns of any other thread. The child only compiles, and none of them is doing that.
+        warnings.filterwarnings("ignore", ".* is multi-threaded", DeprecationWarning)
+        child = os.fork()
     if child == 0:
         status = 1
         try:

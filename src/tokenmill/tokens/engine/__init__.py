@@ -11,9 +11,9 @@ import contextlib
 import functools
 import re
 import sys
-import unicodedata
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -26,7 +26,6 @@ __all__ = ["Encoded"]
 
 _FOLDED = "\u017f\u212a"
 """Long s and the Kelvin sign: not every regex engine case-folds them to s and k."""
-_SAFE, _UNSURE, _NOT_SEEN = range(3)
 _BLOCK_CHARACTERS = 1 << 20
 """Characters checked at a time; four bytes each."""
 _LETTERS = re.compile(r"[^\W\d_]*+")
@@ -81,31 +80,25 @@ class Encoded:
 
 
 @functools.cache
-def _verdicts() -> NDArray[np.uint8]:
-    """Verdict by character. It is filled as characters occur: all at once take a third of a second."""
-    table = np.full(sys.maxunicode + 1, _NOT_SEEN, np.uint8)
-    table[list(map(ord, _FOLDED))] = _UNSURE
+def _unsure() -> NDArray[np.bool_]:
+    """Whether the packages may differ on each character: it is unassigned in Unicode 14, or folded."""
+    numbers = Path(__file__).with_name("unassigned.txt").read_text().partition("\n")[2]
+    edges = [0, *(int(number, 16) for number in numbers.split()), sys.maxunicode + 1]
+    table: NDArray[np.bool_] = np.repeat(np.arange(len(edges) - 1) % 2 == 1, np.diff(edges))
+    table[list(map(ord, _FOLDED))] = True
     return table
-
-
-def _has_unsure(codes: NDArray[np.uint32]) -> bool:
-    """Whether the packages may differ on a character: it is unassigned in an old Unicode, or folded."""
-    table = _verdicts()
-    for code in np.unique(codes[table[codes] == _NOT_SEEN]).tolist():
-        table[code] = _UNSURE if unicodedata.category(chr(code)) == "Cn" else _SAFE
-    return bool((table[codes] == _UNSURE).any())
 
 
 def is_fast_safe(text: str) -> bool:
     """Whether both packages are known to classify a text's characters identically.
 
-    Python 3.11 has Unicode 14, older than either package's, so both know every character it knows.
+    Unicode 14 is older than either package's, so both know all its characters. Python's own may be newer.
     """
     if text.isascii():
         return True
     for start in range(0, len(text), _BLOCK_CHARACTERS):
         part = text[start : start + _BLOCK_CHARACTERS]
-        if _has_unsure(np.frombuffer(part.encode("utf-32-le", "surrogatepass"), np.uint32)):
+        if _unsure()[np.frombuffer(part.encode("utf-32-le", "surrogatepass"), np.uint32)].any():
             return False
     return True
 

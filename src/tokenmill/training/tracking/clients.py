@@ -15,6 +15,7 @@ from typing import Any, Literal, Protocol
 from tokenmill import storage
 from tokenmill.executors.gangs.logged_steps import on_usual_sample
 from tokenmill.executors.quota.removal import Remover
+from tokenmill.internals import missing_internal
 from tokenmill.telemetry import Number
 from tokenmill.training.tracking.target import TrackerTarget
 
@@ -188,6 +189,9 @@ class _Trackio:
             resume="allow",
             embed=False,
         )
+        if not hasattr(self._run, "_next_step"):  # a guess would send steps twice, or never
+            self._run.finish()
+            raise missing_internal("trackio.Run._next_step", "the tracker trackio")
         self.last_step = int(self._run._next_step) - 1  # it has no public name
 
     def send(self, steps: Sequence[TrackedStep]) -> None:
