@@ -6,7 +6,9 @@ Heafield 2011, "KenLM: Faster and Smaller Language Model Queries". ``data.traine
 """
 
 import functools
+import importlib.util
 import re
+import sys
 import unicodedata
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -16,7 +18,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import plain_of
 from tokenmill.data.trained.fasttext_model import local_file
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, InputError, MissingExtraError
 from tokenmill.native import optional
 
 __all__ = ["Perplexity", "PerplexityConfig", "normalise_line"]
@@ -131,6 +133,14 @@ def load_kenlm(url: str) -> Any:
             expected="a language model, .arpa or .bin",
             fix="--set jobs.JOB.config.blocks.N.model_path=FILE; the entry "
             "tokenmill.data.trained.train_kenlm.run trains one",
+        )
+    if sys.version_info >= (3, 13) and importlib.util.find_spec("kenlm") is None:
+        raise MissingExtraError(
+            "the package kenlm is not installed, and its release 0.3 does not compile for this Python",
+            where="perplexity",
+            expected="Python 3.11 or 3.12",
+            got=f"Python {sys.version.split()[0]}",
+            fix="python3.12 -m venv FOLDER, and install tokenmill there with the extra classifiers",
         )
     kenlm = optional("kenlm", "perplexity", "classifiers")
     config = kenlm.Config()
