@@ -44,20 +44,20 @@ KNOWN_MISSES = (
     ),
     KnownMiss(
         report="bench_dump",
-        row="pilot: core-hours",
+        row="pilot: core-minutes",
         at_least=0.8,
         at_most=1.6,
         reason="so short a pilot varies with the machine's speed",
     ),
     KnownMiss(
         report="simulation",
-        row="(?=.*processes).*makespan",
+        row="makespan on processes",
         at_most=0.25,
         reason="other load delays the processes",
     ),
     KnownMiss(
         report="executors",
-        row=".*shard.*: ms$",
+        row="overhead of a shard on processes",
         at_most=2.6,
         reason="the aim holds on the faster of two measured machines",
     ),
