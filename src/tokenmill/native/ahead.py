@@ -25,6 +25,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from tokenmill import system
 from tokenmill.child_python import python_command
 from tokenmill.native import optional
 from tokenmill.native.cache import is_stored, own_folders
@@ -117,16 +118,21 @@ def main(names: Sequence[str]) -> None:
 
 
 def _compile(calls: Sequence[Callable[[], object]]) -> None:
-    """Run each callable in a child process, as many at a time as there are cores."""
-    at_once, due, started = min(len(os.sched_getaffinity(0)), _MAX_CHILDREN), 0.0, 0
-    for done in range(len(calls)):
-        while started < min(done + at_once, len(calls)):
+    """Run each callable in a child process, as many at a time as there are cores; without fork, run it here."""
+    at_once = min(system.count_cores(), _MAX_CHILDREN)
+    due = 0.0
+    started = 0
+    for done, call in enumerate(calls):
+        while system.CAN_FORK and started < min(done + at_once, len(calls)):
             start_child(calls[started])
             started += 1
         if time.monotonic() >= due:
             print(f"compiling kernels, once for this machine: {done} of {len(calls)}", flush=True)
             due = time.monotonic() + _PROGRESS_SECONDS
-        os.wait()
+        if system.CAN_FORK:
+            os.wait()
+        else:
+            call()
     if calls:
         print(f"compiling kernels, once for this machine: done, {len(calls)}", flush=True)
 

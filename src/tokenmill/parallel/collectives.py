@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor, distributed
 
+from tokenmill import system
 from tokenmill.errors import GangError
 from tokenmill.internals import has_internal
 from tokenmill.parallel.mesh import Mesh
@@ -44,7 +45,6 @@ __all__ = [
     "start_send",
 ]
 
-_MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - for a private file; TMPDIR may be a file system without flock
 # Newer torch versions have renamed these, and warn about the old names.
 _ALL_GATHER: Any = getattr(distributed, "all_gather_single", None) or distributed.all_gather_into_tensor
 _REDUCE_SCATTER: Any = (
@@ -195,14 +195,15 @@ class FileStore(Store):
         # torch opens the path anew for every operation, and last in a destructor that runs at an unknown
         # time. So the descriptor is never closed: its number could come to mean another file.
         with _as_gang_error(self._where):
-            self.handle = distributed.FileStore(f"/proc/self/fd/{descriptor}")  # type: ignore[attr-defined]
+            self.handle = distributed.FileStore(system.descriptor_path(descriptor))  # type: ignore[attr-defined]
         self.handle.set_timeout(datetime.timedelta(seconds=timeout_seconds))
 
 
 @contextlib.contextmanager
 def store_file() -> Iterator[str]:
     """Yield the path of a new file of mode 0600 for a ``FileStore``, and unlink it after the block."""
-    folder = _MEMORY_FOLDER if os.access(_MEMORY_FOLDER, os.W_OK) else None
+    # TMPDIR comes last, since it may be a file system without flock.
+    folder = next((each for each in system.MEMORY_FOLDERS if os.access(each, os.W_OK)), None)
     with tempfile.NamedTemporaryFile(prefix="tokenmill-rendezvous-", dir=folder) as file:
         yield file.name
 

@@ -11,6 +11,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError, MissingExtraError, VersionError
 from tokenmill.evaluation.tasks.cache import cache_folder
+from tokenmill.installer import extra_hint
 from tokenmill.internals import require_internal
 from tokenmill.native import optional
 from tokenmill.values import nearest
@@ -63,7 +64,7 @@ def harness_version() -> str:
             "lm-eval is too old",
             expected=f"{'.'.join(map(str, MIN_VERSION))} or later",
             got=version,
-            fix="pip install 'tokenmill[harness]'",
+            fix=extra_hint("harness"),
         )
     return version
 
