@@ -118,7 +118,7 @@ def main(names: Sequence[str]) -> None:
 
 
 def _compile(calls: Sequence[Callable[[], object]]) -> None:
-    """Run each callable in a child process, as many at a time as there are cores; without fork, run it here."""
+    """Run each callable in a child process, one for each core at a time; without fork, run it here."""
     at_once = min(system.count_cores(), _MAX_CHILDREN)
     due = 0.0
     started = 0

@@ -1,0 +1,1 @@
+"""Parts of tools/rotate: the table of programs, what they need, and how a run of one is judged."""
