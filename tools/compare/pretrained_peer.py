@@ -36,6 +36,7 @@ def text_ids(job: Mapping[str, Any], folder: str, options: Mapping[str, str]) ->
     if not job["texts"]:
         return {"text_ids": [], "plain_ids": None}
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder, **options).backend_tokenizer
+    tokenizer.encode_special_tokens = True  # as text, which is how tokenmill reads them in a document
     plain = encode(tokenizer, job["texts"])
     if job["rule"] != "smollm":
         return {"text_ids": plain, "plain_ids": None}
