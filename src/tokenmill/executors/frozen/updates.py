@@ -78,7 +78,7 @@ def _freeze(run_url: str, snapshot: Snapshot, before: FrozenCode | None) -> Froz
     for name, reason in snapshot.skipped.items():
         _log.warning(
             "the package %s is not frozen, so edits of it change queued tasks: %s. "
-            "Install it with pip, without --editable",
+            "Install it without --editable",
             name,
             reason,
         )
