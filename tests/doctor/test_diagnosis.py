@@ -200,7 +200,7 @@ def test_the_rank_that_died_is_named_and_not_those_that_srun_ended() -> None:
 
 
 def test_ranks_that_never_start_are_named() -> None:
-    attempts = {rank: {"error": "GangError: ranks did not come to the roll call"} for rank in range(6)}
+    attempts = {rank: {"error": "GangError: in any words", "roll_call_timed_out": True} for rank in range(6)}
     evidence = replace(ended(attempts, {}, "srun: error: n3: tasks 6-7: Terminated"), records=())
     assert (kinds(evidence), judge(evidence).bad_nodes) == ([("hangs", (6, 7))], ["n3"])
 

@@ -13,7 +13,11 @@ from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.journal import CheckResult
 from tokenmill.doctor.pairs import ranks_by_node
 from tokenmill.evaluation.grading.sandbox import describe_gaps
+from tokenmill.executors.evidence.records import (
+    read_records,
+)
 from tokenmill.executors.failures import at_fault
+from tokenmill.executors.gangs.roll_call import TIMEOUT_KEY
 from tokenmill.html import units
 
 __all__ = ["Finding", "deviations", "find", "link_bandwidths", "slower_than_peers"]
@@ -82,8 +86,7 @@ def _ending(evidence: Evidence) -> Iterator[Finding]:
         return
     if any(result.get("is_fatal") for record in evidence.records for result in record.checks.values()):
         return
-    errors = " ".join(str(each.get("error", "")) for each in evidence.attempts)
-    if "did not come to the roll call" in errors or "did not answer the roll call" in errors:
+    if any(each.get(TIMEOUT_KEY) for each in evidence.attempts):
         missing = set(range(evidence.world_size)) - {each["rank"] for each in evidence.attempts}
         if missing:
             text = f"{evidence.describe(missing)}: did not start, or does not see the run folder"
@@ -111,11 +114,8 @@ def _first_to_end(evidence: Evidence) -> set[int]:
     """Ranks that ended by themselves, not because they lost a peer or srun ended them."""
     if not evidence.exits:
         return {record["rank"] for record in at_fault(evidence.attempts) if record["class"] != "launch"}
-    followers = {
-        each["rank"]
-        for each in evidence.attempts
-        if each["outcome"] == "stopped" or str(each.get("error", "")).startswith(("GangError", "StartError"))
-    }
+    records = read_records(evidence.attempts)
+    followers = {each.rank for each in records if each.outcome == "stopped" or each.is_peer_loss}
     first = evidence.exits[0]
     own = {each.rank for each in evidence.exits if each.reason not in ("Terminated", "Killed")}
     return (own | ({first.rank} if first.reason == "Killed" else set())) - followers

@@ -15,7 +15,7 @@ The other modules, by subject::
     entries     job, ports, secrets
     run folder  ledger, commits, run_state, latest, quota/
     inputs      inputs/, sources, changes
-    failures    failures, leases, stop, documents/
+    failures    evidence/, failures, nodes/, leases, stop, documents/
 
 >>> from tokenmill.executors.plan import InputFile, cut
 >>> files = [InputFile(url="/in/a.jsonl", name="a.jsonl", num_bytes=250)]

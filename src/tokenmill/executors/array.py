@@ -203,7 +203,7 @@ class _ArrayTask:
         attempted = self._attempted_near(shard)
         earlier = folder.attempts(f"{shard.index:05d}.") if shard.index in attempted else []
         attempted.add(shard.index)
-        record = new_record(folder, shard, self._place)
+        record = new_record(folder, shard, self._place, len(earlier))
         is_at_cap = record["memory_bytes"] >= memory_cap(resources)
         search = resume_search(earlier, folder.plan_inputs, resources.max_lost)
         watch = DocumentWatch(search=search, is_at_memory_cap=is_at_cap)
@@ -226,9 +226,9 @@ class _ArrayTask:
         """Failed shards that this task should retry; quarantines those without attempts left."""
         left: list[Shard] = []
         for shard in failed:
-            if reason := self._folder.quarantine_reason(shard.index):
-                self._folder.quarantine(shard.index, reason)
-            elif self._folder.last_class(shard.index) not in _RETRY_ELSEWHERE:
+            if self._folder.quarantine_if_due(shard.index):
+                continue
+            if self._folder.last_class(shard.index) not in _RETRY_ELSEWHERE:
                 left.append(shard)
         return left
 

@@ -26,6 +26,9 @@ from tokenmill.allowed_code import allow_imports
 from tokenmill.errors import ConfigError, GangError, StorageError, TokenmillError
 from tokenmill.executors.documents.attempts import record_search_step, watch_documents
 from tokenmill.executors.documents.watch import DocumentWatch, SearchStep
+from tokenmill.executors.evidence.records import (
+    Failure,
+)
 from tokenmill.executors.failures import error_class
 from tokenmill.executors.gangs.gpu_health import check_gpu_health
 from tokenmill.executors.gangs.hang import watch_for_hang
@@ -154,13 +157,15 @@ def attempt_name(place: TaskPosition, layout: str) -> str:
     return f"{place.launch}-s{place.segment}r{place.restart}{step}"
 
 
-def new_record(folder: JobFolder, shard: Shard, place: TaskPosition) -> dict[str, Any]:
-    """Return the record of an attempt that begins now."""
+def new_record(folder: JobFolder, shard: Shard, place: TaskPosition, num_earlier: int = 0) -> dict[str, Any]:
+    """Return the record of an attempt that begins now; in an array, after ``num_earlier`` at its shard."""
     job = folder.job
     intent = folder.intent(place.launch)
+    in_launch = [place.segment, place.restart, place.step or 0] if job.layout == "gang" else [num_earlier]
     record: dict[str, Any] = {
         "shard": shard.index,
         "attempt": attempt_name(place, job.layout),
+        "sequence": [folder.launch_number(place.launch), *in_launch],
         "rank": place.rank,
         "world_size": place.world_size,
         "launch": place.launch,
@@ -310,8 +315,8 @@ def _exit_on_hang(
     try:
         _write_end(folder, record, task, "error", error)
         # On a cluster a node may be at fault, which the supervisor or the driver decides.
-        if not place.on_slurm and (reason := folder.quarantine_reason(task.shard.index)):
-            folder.quarantine(task.shard.index, reason)
+        if not place.on_slurm:
+            folder.quarantine_if_due(task.shard.index)
     finally:
         os._exit(1)
 
@@ -467,15 +472,17 @@ def _write_end(
 ) -> None:
     usage = {"cpu_seconds": cpu_seconds() - task.cpu_start, "max_rss_bytes": peak_rss_bytes()}
     if isinstance(error, SearchStep):
-        record_search_step(folder, {**record, **usage}, task.document_watch.search, error, "error")
+        record_search_step(folder, {**record, **usage}, task.document_watch.search, error, has_died=False)
         return
+    ending = {"error": "", "class": ""}
+    if error is not None:
+        ending = {**Failure.from_error(error, folder.redactor.text).to_json(), "class": error_class(error)}
     folder.write_attempt(
         {
             **record,
             **task.findings,
             "outcome": outcome,
-            "error": "" if error is None else folder.redactor.text(f"{type(error).__name__}: {error}"),
-            "class": "" if error is None else error_class(error),
+            **ending,
             "ended": time.time(),
             "seconds": time.time() - record["started"],
             **usage,

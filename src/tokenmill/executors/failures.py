@@ -42,6 +42,12 @@ from tokenmill.errors import (
     StartError,
     WorldError,
 )
+from tokenmill.executors.evidence.records import (
+    AttemptRecord,
+    Failure,
+    read_records,
+    since_progress,
+)
 from tokenmill.executors.job import Resources
 
 __all__ = [
@@ -168,29 +174,46 @@ def death_class(
 
 def quarantine_reason(records: Iterable[Mapping[str, Any]], resources: Resources) -> str:
     """Reason to quarantine a shard, given the records of all attempts at it; empty if it is retried."""
-    failed = [record for record in _since_progress(records) if record["outcome"] in ("error", "lost")]
-    worst = _worst_of_attempts(failed)
-    own = [record for record in worst if record.get("class", "error") in OWN]
-    if mistakes := [record for record in own if record.get("class") == "mistake"]:
+    failure = final_failure(read_records(records), resources)
+    return failure.message if failure else ""
+
+
+def final_failure(
+    records: Sequence[AttemptRecord], resources: Resources, cap_fix: str = ""
+) -> Failure | None:
+    """Return the failure for which a shard is quarantined; None if it is retried.
+
+    Args:
+        records: of the attempts at the shard, oldest first.
+        resources: the limits.
+        cap_fix: the fix for a shard that has all the memory or time it can get, if no option gives more.
+    """
+    failed = [record for record in since_progress(records) if record.has_failed]
+    attempts = _by_attempt(failed)
+    worst = [min(ranks, key=lambda record: CLASSES.index(record.kind)) for ranks in attempts]
+    own = [record for record in worst if record.kind in OWN]
+    if mistakes := [record for record in own if record.kind == "mistake"]:
         return _with_rank(mistakes[-1])
     if own and len(own) >= resources.max_attempts:
         return _with_rank(own[-1])
     if any(_at_cap(record, "oom", "memory_bytes", memory_cap(resources)) for record in failed):
-        return f"out of memory with {memory_cap(resources) / 1e9:.1f} GB; raise max_memory_bytes"
+        fix = cap_fix or "raise max_memory_bytes"
+        return Failure(message=f"out of memory with {memory_cap(resources) / 1e9:.1f} GB; {fix}")
     if any(_at_cap(record, "timeout", "time_seconds", time_cap(resources)) for record in failed):
-        return f"not done in {time_cap(resources):.0f} s; raise max_time_seconds, or make shards smaller"
-    lost = [record for record in worst if record.get("class") in LOST]
-    return _lost_reason(lost, failed) if len(lost) >= resources.max_lost else ""
+        fix = cap_fix or "raise max_time_seconds, or make shards smaller"
+        return Failure(message=f"not done in {time_cap(resources):.0f} s; {fix}")
+    lost = [record for record in worst if record.kind in LOST]
+    return _lost_failure(lost, failed) if len(lost) >= resources.max_lost else None
 
 
-def _lost_reason(lost: Sequence[Mapping[str, Any]], failed: Sequence[Mapping[str, Any]]) -> str:
-    if lost and lost[-1]["outcome"] == "error" and lost[-1]["class"] in ("network", "storage", "node"):
+def _lost_failure(lost: Sequence[AttemptRecord], failed: Sequence[AttemptRecord]) -> Failure:
+    if lost and lost[-1].outcome == "error" and lost[-1].kind in ("network", "storage", "node"):
         # its error has the fix
         return _with_rank(lost[-1])
-    counts = Counter(str(record["class"]) for record in lost)
+    counts = Counter(record.kind for record in lost)
     kinds = ", ".join(f"{_times(count)} {kind}" for kind, count in sorted(counts.items()))
-    return (
-        f"its tasks ended {_times(len(lost))} before it was done ({kinds}{_first_ranks(failed)}); "
+    return Failure(
+        message=f"its tasks ended {_times(len(lost))} before it was done ({kinds}{_first_ranks(failed)}); "
         "it may be what ends them"
     )
 
@@ -199,71 +222,69 @@ def _times(count: int) -> str:
     return "once" if count == 1 else f"{count} times"
 
 
-def _worst_of_attempts(failed: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """The most informative record of each attempt; ranks that only lost their peers come last."""
-    worst: dict[str, Mapping[str, Any]] = {}
-    order = {kind: index for index, kind in enumerate(CLASSES)}
-    for record in failed:
-        known = worst.get(str(record["attempt"]))
-        if known is None or order[record.get("class", "error")] < order[known.get("class", "error")]:
-            worst[str(record["attempt"])] = record
-    return list(worst.values())
+def _by_attempt(records: Iterable[AttemptRecord]) -> list[list[AttemptRecord]]:
+    attempts: dict[str, list[AttemptRecord]] = defaultdict(list)
+    for record in records:
+        attempts[record.attempt].append(record)
+    return list(attempts.values())
 
 
-def _with_rank(record: Mapping[str, Any]) -> str:
-    """The error of an attempt; of a gang with its rank, unless the error names the rank at fault."""
-    error, size = str(record.get("error", "")), int(record.get("world_size", 1))
-    if size == 1 or record.get("class") == "hang" or re.search(r"\n  where: .*\branks?\b", error):
-        return error
-    return f"rank {record['rank']} of {size} on {record['host']}: {error}"
+def _with_rank(record: AttemptRecord) -> Failure:
+    """The failure of an attempt; of a gang with its rank, unless the error names the rank at fault."""
+    failure = record.failure
+    if record.world_size == 1 or record.kind == "hang" or failure.names_rank:
+        return failure
+    message = f"rank {record.rank} of {record.world_size} on {record.host}: {failure.message}"
+    return replace(failure, message=message, names_rank=True)
 
 
-def error_type(reason: str) -> str:
-    """Name of the exception that a reason of ``quarantine_reason`` begins with; empty if there is none.
-
-    >>> error_type("rank 1 of 2 on node3: DivergenceError: the loss is not finite")
-    'DivergenceError'
-    """
-    match = re.match(r"(?:rank \d+ of \d+ on \S+: )?(\w+): ", reason)
-    return match[1] if match else ""
-
-
-def _first_ranks(records: Iterable[Mapping[str, Any]]) -> str:
+def _first_ranks(records: Iterable[AttemptRecord]) -> str:
     """Clause that names the ranks of a gang that failed first, if known."""
-    ranks = Counter((int(record["rank"]), str(record["host"])) for record in at_fault(records))
+    ranks = Counter((record.rank, record.host) for record in _known_culprits(records))
     return "".join(
         f", rank {rank} on {host} ended first" + (f" {count} times" if count > 1 else "")
         for (rank, host), count in ranks.most_common(3)
     )
 
 
-def at_fault(records: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Records of the ranks that caused each failed attempt of a gang; none where that is unclear.
+def find_own_errors(ranks: Iterable[AttemptRecord]) -> list[AttemptRecord]:
+    """Return the ranks of one attempt that raised an error of their own, the most informative first."""
+    own = [record for record in ranks if record.outcome == "error" and not record.is_peer_loss]
+    return sorted(own, key=lambda record: CLASSES.index(record.first_kind))
 
-    Ranks that only lost contact record a ``GangError``. In a hang, the watchdog has named the culprits.
+
+def find_culprits(ranks: Sequence[AttemptRecord]) -> list[AttemptRecord]:
+    """Return the ranks that ended one attempt.
+
+    They are those with the most informative error, or in a hang those that the watchdog has named. Without
+    any error they are those that recorded no end.
     """
-    failed: dict[str, list[Mapping[str, Any]]] = defaultdict(list)
-    for record in records:
-        if record["outcome"] in ("error", "lost") and record.get("world_size", 1) > 1:
-            failed[str(record["attempt"])].append(record)
-    culprits: list[Mapping[str, Any]] = []
-    for ranks in failed.values():
-        hang = {rank for record in ranks for rank in record.get("hangs", ())}
-        first = [record for record in ranks if not str(record.get("error", "")).startswith("GangError:")]
-        if hang:
-            first = [record for record in ranks if record["rank"] in hang]
-        culprits += first if len(first) < ranks[0]["world_size"] else []
-    return culprits
+    own = find_own_errors(ranks)
+    if own and own[0].first_kind != "hang":
+        return [record for record in own if record.first_kind == own[0].first_kind]
+    named = {rank for record in ranks for rank in record.hanging_ranks}
+    if own or named:
+        return [record for record in ranks if record.rank in named]
+    return [record for record in ranks if record.is_silent and not record.is_peer_loss]
 
 
-def _since_progress(records: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Attempts that began from the same saved progress as the newest: a long training may fail many times."""
-    ordered = sorted(records, key=lambda record: float(record.get("started", 0.0)))
-    return [record for record in ordered if record.get("progress") == ordered[-1].get("progress")]
+def _known_culprits(records: Iterable[AttemptRecord]) -> list[AttemptRecord]:
+    """Return the culprits of each failed attempt, unless they are all its ranks."""
+    found: list[AttemptRecord] = []
+    for ranks in _by_attempt(record for record in records if record.has_failed):
+        culprits = find_culprits(ranks)
+        if len(culprits) < ranks[0].world_size:
+            found += culprits
+    return found
 
 
-def _at_cap(record: Mapping[str, Any], kind: str, key: str, cap: float) -> bool:
-    return record.get("class") == kind and float(record.get(key, cap)) >= cap
+def at_fault(records: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Records of the ranks that caused each failed attempt of a gang; none where that is unclear."""
+    return [record.stored for record in _known_culprits(map(AttemptRecord.from_json, records))]
+
+
+def _at_cap(record: AttemptRecord, kind: str, key: str, cap: float) -> bool:
+    return record.kind == kind and float(record.stored.get(key, cap)) >= cap
 
 
 def memory_cap(resources: Resources) -> int:
@@ -298,11 +319,11 @@ def bad_hosts(records: Sequence[Mapping[str, Any]]) -> list[str]:
     """Nodes on which several shards failed and none was done, while others did some; sorted."""
     failed: dict[str, set[int]] = defaultdict(set)
     good: set[str] = set()
-    for record in records:
-        if record["outcome"] in ("done", "late"):
-            good.add(str(record["host"]))
-        elif record["outcome"] in ("error", "lost") and record.get("class") not in _NO_BAD_HOST:
-            failed[str(record["host"])].add(int(record["shard"]))
+    for record in map(AttemptRecord.from_json, records):
+        if record.outcome in ("done", "late"):
+            good.add(record.host)
+        elif record.has_failed and record.kind not in _NO_BAD_HOST:
+            failed[record.host].add(record.shard)
     if not good:
         return []  # the nodes are not the cause
     return sorted(host for host, shards in failed.items() if len(shards) >= _BAD_SHARDS and host not in good)

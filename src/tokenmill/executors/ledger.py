@@ -40,7 +40,13 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, StorageError, VersionError
 from tokenmill.executors.commits import Commits, merge_commits
-from tokenmill.executors.failures import quarantine_reason
+from tokenmill.executors.evidence.records import (
+    UNKNOWN_LAUNCH,
+    AttemptRecord,
+    Failure,
+    read_records,
+)
+from tokenmill.executors.failures import final_failure
 from tokenmill.executors.frozen.versions import build_version_keys
 from tokenmill.executors.inputs.listing import files_of_paths
 from tokenmill.executors.job import Job, Resources, Sharding, Tolerance
@@ -371,16 +377,27 @@ class JobFolder:
         """
         if self.job.layout != "gang" or self.done():
             return self.attempts(part)
-        return self.attempt_files.read_recent(part)
+        return self.attempt_files.read_recent(part, self.launch_number)
+
+    def shard_history(self, shard: int) -> list[AttemptRecord]:
+        """The ``recent_attempts`` at a shard, in order of their sequence numbers."""
+        return read_records(self.recent_attempts(f"{shard:05d}."), self.launch_number)
 
     def quarantine_reason(self, shard: int) -> str:
         """Reason to quarantine a shard; empty if it is retried."""
-        return quarantine_reason(self.recent_attempts(f"{shard:05d}."), self.job.resources)
+        failure = final_failure(self.shard_history(shard), self.job.resources)
+        return failure.message if failure else ""
+
+    def quarantine_if_due(self, shard: int) -> bool:
+        """Quarantine a shard that has no attempts left; False if it is retried."""
+        if failure := final_failure(self.shard_history(shard), self.job.resources):
+            self.quarantine(shard, failure)
+        return failure is not None
 
     def last_class(self, shard: int) -> str:
         """Failure class of the last attempt at a shard; empty if there was none or it did not fail."""
-        records = self.attempts(f"{shard:05d}.")
-        return str(records[-1].get("class", "")) if records else ""
+        records = self.shard_history(shard)
+        return records[-1].kind if records else ""
 
     def is_settled(self, shard: int) -> bool:
         """Whether a shard needs no more work: it is done or quarantined, or the job is cancelled."""
@@ -403,6 +420,10 @@ class JobFolder:
         if launch not in self._intents:
             self._intents[launch] = self._read_optional("submissions", launch, "intent.json") or {}
         return self._intents[launch]
+
+    def launch_number(self, launch: str) -> int:
+        """Place of a launch among those of the job, from 0."""
+        return int(self.intent(launch).get("number", UNKNOWN_LAUNCH))
 
     def launch_order(self) -> list[str]:
         """Tokens of recorded launches, oldest first."""
@@ -468,16 +489,19 @@ class JobFolder:
         """Fold the records of every full thousand of shards into one file; returns how many thousands."""
         return self._commits.fold()
 
-    def quarantine(self, shard: int, reason: str) -> None:
+    def quarantine(self, shard: int, reason: str | Failure) -> None:
         """Quarantine a shard: no task attempts it again until it is released."""
-        storage.publish_once(
-            self._quarantine_url(shard), storage.dump_json({"shard": shard, "reason": reason})
-        )
+        facts = {"reason": reason} if isinstance(reason, str) else reason.to_json("reason")
+        storage.publish_once(self._quarantine_url(shard), storage.dump_json({"shard": shard, **facts}))
 
     def quarantined(self) -> dict[int, str]:
         """Quarantined shard -> reason."""
+        return {shard: failure.message for shard, failure in self.final_failures().items()}
+
+    def final_failures(self) -> dict[int, Failure]:
+        """Quarantined shard -> its failure."""
         records = [storage.read_json(self.at(path)) for path in self._layout.paths("quarantine")]
-        return {record["shard"]: record["reason"] for record in records}
+        return {record["shard"]: Failure.from_json(record, "reason") for record in records}
 
     def release(self) -> None:
         """Take all shards out of quarantine and reset their failure counts."""

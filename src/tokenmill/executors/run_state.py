@@ -25,7 +25,6 @@ from tokenmill.executors.backends.slurm.queue_view import (
     submissions_of,
 )
 from tokenmill.executors.documents.stalls import read_stall
-from tokenmill.executors.failures import error_type
 from tokenmill.executors.launch import is_queued
 from tokenmill.executors.leases import is_running, machine_id
 from tokenmill.executors.ledger import JobFolder
@@ -133,8 +132,9 @@ def diverged_jobs(run_url: str) -> set[str]:
         return found
     for row in run["jobs"]:
         folder = JobFolder(storage.join(storage.absolute(run_url), row["folder"]))
-        reasons = folder.quarantined().values() if row["name"] in sweep.jobs else ()
-        if found & set(row["parents"]) or DivergenceError.__name__ in map(error_type, reasons):
+        failures = folder.final_failures().values() if row["name"] in sweep.jobs else ()
+        has_diverged = any(failure.error_type == DivergenceError.__name__ for failure in failures)
+        if found & set(row["parents"]) or has_diverged:
             found.add(row["name"])
     return found
 

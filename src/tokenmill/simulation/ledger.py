@@ -9,6 +9,9 @@ from functools import cached_property
 from typing import Any
 
 from tokenmill.executors.commits import PER_SEGMENT
+from tokenmill.executors.evidence.records import (
+    Failure,
+)
 from tokenmill.executors.ledger import FORMAT, JobFolder
 from tokenmill.executors.plan import Plan
 from tokenmill.simulation.cluster import SimulatedTask
@@ -180,9 +183,9 @@ class SimulatedFolder(JobFolder):
         """None: a simulated job writes no output."""
         return iter(())
 
-    def quarantine(self, shard: int, reason: str) -> None:
+    def quarantine(self, shard: int, reason: str | Failure) -> None:
         """Quarantine a shard."""
-        self.aside.setdefault(shard, reason)
+        self.aside.setdefault(shard, reason if isinstance(reason, str) else reason.message)
 
     def quarantined(self) -> dict[int, str]:
         """Quarantined shard -> reason."""

@@ -385,9 +385,7 @@ class SimulatedJob:
         self._release(task)
         task.record |= {"error": "simulated", "class": "error"}
         task.record["outcome"] = "error"
-        if reason := self.folder.quarantine_reason(shard):
-            self.folder.quarantine(shard, reason)
-        else:
+        if not self.folder.quarantine_if_due(shard):
             task.repeats.append(shard)
         self._after(task, "error", elapsed)
 

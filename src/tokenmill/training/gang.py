@@ -335,6 +335,7 @@ def _no_address_error(task: Task) -> NodeError:
     return NodeError(
         "this node has no address that other nodes could reach",
         where=f"node {task.host}, rank {task.rank}",
+        names_rank=True,
         expected="an interface with a link and an address",
         got="loopback only",
         fix="have the node's link repaired; a container needs the network of its host (--network=host)",

@@ -42,6 +42,9 @@ from tokenmill.executors.control.postmortem import (
 )
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.control.trust import confirm_run
+from tokenmill.executors.evidence.records import (
+    Failure,
+)
 from tokenmill.executors.frozen.updates import prepare_code, resume_command
 from tokenmill.executors.graph import Node, lay_out, refuse_foreign
 from tokenmill.executors.job import Recipe, Resources
@@ -122,7 +125,8 @@ def run_recipe(
         poll_until_done(driver, run_url, on_change, (lambda: driver.is_queued) if detach else relay)
         for name in nodes.keys() - complete:  # attempts that have just ended may have left files
             show_latest(nodes[name].folder.url)
-    failures = driver.failures(excused_jobs(run_url))
+    excused = excused_jobs(run_url)
+    failures = driver.failures(excused)
     # a controller that detaches must still submit its successor, which retries the job
     if (refusals := driver.refusals()) and len(refusals) == len(failures):
         if relay is None or not driver.is_queued:
@@ -132,17 +136,22 @@ def run_recipe(
             "the run is not complete",
             where=run_url,
             got="\n".join(failures).replace("\n", "\n       "),
-            fix=_fix_of(failures, failed_before, run_url),
+            fix=_fix_of(driver, excused, failed_before, run_url),
         )
     return driver.statuses()
 
 
-def _fix_of(failures: Sequence[str], failed_before: Sequence[str], run_url: str) -> str:
+def _fix_of(driver: "Driver", excused: Collection[str], failed_before: Sequence[str], run_url: str) -> str:
     """Return the next step after failures; ``failed_before`` are the jobs that had some at the start."""
-    if any("--set" in text for text in failures):
+    by_job = {
+        name: node.folder.final_failures() for name, node in driver.nodes.items() if name not in excused
+    }
+    failures = [failure for of_job in by_job.values() for failure in of_job.values()]
+    failures += map(Failure.from_error, driver.refusals())
+    if any(failure.suggests_override for failure in failures):
         return "the command of this run again, with the --set above"
     fix = f"tokenmill logs {shlex.quote(run_url)} --failed; then {resume_command(run_url)}"
-    if old := [name for name in failed_before if any(text.startswith(f"{name}: ") for text in failures)]:
+    if old := [name for name in failed_before if by_job.get(name)]:
         fix += (
             f". The failed shards of {', '.join(old)} are from an earlier command and were not tried again; "
             "this resume tries them with today's code"

@@ -4,20 +4,23 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.executors.evidence.records import (
+    AttemptRecord,
+    as_lost,
+    read_records,
+)
 from tokenmill.executors.failures import (
     bad_hosts,
     death_class,
+    final_failure,
     grow_resources,
-    quarantine_reason,
 )
 from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch, is_queued
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.nodes.blame import judge_attempt, read_verdicts, report_stop
+from tokenmill.executors.nodes.blame import exclude_faulty, judge_attempt, read_verdicts, report_stop
 from tokenmill.executors.nodes.exclusions import (
-    Exclusion,
     clear_node,
-    exclude_node,
     excluded_nodes,
     read_exclusions,
 )
@@ -29,6 +32,7 @@ __all__ = ["is_classified"]
 MAX_IDLE_LAUNCHES = 3
 """Launches in a row of a job in which no task began an attempt."""
 _JUDGED = "judged.json"
+_SITE_FIX = "the site grants no more: choose another partition or other flags, or make shards smaller"
 _NO_START = "a job ended there before it began to work"
 
 
@@ -61,47 +65,44 @@ def classify_losses(
     """
     counts: dict[str, int] = {}
     failed: set[int] = set()
-    of_launch = folder.recent_attempts(launch)
+    of_launch = read_records(folder.recent_attempts(launch), folder.launch_number)
     for record in of_launch:
-        if record["outcome"] == "running":
-            kind = _mark_lost(folder, record, ends.get(str(record.get("scheduler_id")), ""))
+        if record.outcome == "running":
+            kind = _mark_lost(folder, record.stored, ends.get(str(record.stored.get("scheduler_id")), ""))
             counts[kind] = counts.get(kind, 0) + 1
-        if record["outcome"] in ("running", "error"):
-            failed.add(record["shard"])
+        if record.outcome in ("running", "error"):
+            failed.add(record.shard)
     if folder.job.layout == "gang":  # its supervisor may have classified attempts already
-        failed |= {record["shard"] for record in of_launch if record["outcome"] == "lost"}
+        failed |= {record.shard for record in of_launch if record.outcome == "lost"}
     if failed - folder.done():
         _blame_nodes(folder, launch, of_launch)
     if folder.job.layout == "gang" and is_queued(folder, launch):
-        for attempt in {record["attempt"] for record in of_launch if record["outcome"] == "stopped"}:
+        for attempt in {record.attempt for record in of_launch if record.outcome == "stopped"}:
             report_stop(folder, attempt)  # unless its supervisor has, or the attempt has a verdict
     failed -= folder.done() | set(folder.quarantined())
     for shard, records in _by_shard(folder, failed).items():
-        if reason := quarantine_reason(records, folder.job.resources):
-            folder.quarantine(shard, reason)
-        elif bounded and (reason := quarantine_reason(records, bounded)):
-            fix = "the site grants no more: choose another partition or other flags, or make shards smaller"
-            folder.quarantine(shard, f"{reason.partition(';')[0]}; {fix}")
+        history = read_records(records, folder.launch_number)
+        failure = final_failure(history, folder.job.resources)
+        if bounded and not failure:
+            failure = final_failure(history, bounded, _SITE_FIX)
+        if failure:
+            folder.quarantine(shard, failure)
     storage.write_atomic(folder.at("submissions", launch, _JUDGED), storage.dump_json(counts))
     return counts
 
 
-def _blame_nodes(folder: JobFolder, launch: str, records: Sequence[Mapping[str, Any]]) -> None:
+def _blame_nodes(folder: JobFolder, launch: str, records: Sequence[AttemptRecord]) -> None:
     """Exclude the nodes that the failed attempts of a launch point to, before the job is blamed."""
     on_cluster = is_queued(folder, launch)
-    failed = [record for record in records if record["outcome"] in ("running", "error", "lost")]
+    failed = [record for record in records if record.has_failed or record.is_silent]
     if folder.job.layout == "gang":
         judged = {verdict.attempt for verdict in read_verdicts(folder)}
-        for attempt in dict.fromkeys(
-            record["attempt"] for record in failed if record["attempt"] not in judged
-        ):
+        for attempt in dict.fromkeys(record.attempt for record in failed if record.attempt not in judged):
             judge_attempt(folder, attempt, StepEnd(), on_cluster=on_cluster)
     elif on_cluster:
-        for node in sorted(set(bad_hosts(folder.attempts())) & {record["host"] for record in failed}):
-            reason = "several shards failed there and none was done, while other nodes did some"
-            exclude_node(
-                folder.run_url, Exclusion(node=node, reason=reason, job=folder.job.name, evidence=launch)
-            )
+        nodes = sorted(set(bad_hosts(folder.attempts())) & {record.host for record in failed})
+        reason = "several shards failed there and none was done, while other nodes did some"
+        exclude_faulty(folder, dict.fromkeys(nodes, reason), launch)
 
 
 def blame_idle_launch(folder: JobFolder, launch: str, failed_hosts: Callable[[], Sequence[str]]) -> None:
@@ -113,10 +114,7 @@ def blame_idle_launch(folder: JobFolder, launch: str, failed_hosts: Callable[[],
     if is_supervised or folder.intent(launch).get("after") or folder.attempt_files.has_begun(launch):
         return
     reason = f"{_NO_START}: {folder.output_tail(launch) or _silence(folder, launch)}"
-    for node in failed_hosts():
-        exclude_node(
-            folder.run_url, Exclusion(node=node, reason=reason, job=folder.job.name, evidence=launch)
-        )
+    exclude_faulty(folder, dict.fromkeys(failed_hosts(), reason), launch)
 
 
 def acquit_idle_launches(folder: JobFolder) -> list[str]:
@@ -142,13 +140,8 @@ def _mark_lost(folder: JobFolder, record: Mapping[str, Any], reported: str) -> s
     own = None if folder.job.layout == "gang" else heartbeat
     kind = death_class(record, own, reported, folder.intent(record["launch"]))
     on_shard = heartbeat if heartbeat is not None and heartbeat["shard"] == record["shard"] else None
-    outcome = {
-        "outcome": "lost",
-        "class": kind,
-        "error": f"ended unexpectedly on {record['host']} ({kind})",
-        "seconds": 0.0 if on_shard is None else on_shard["seconds"],
-    }
-    folder.write_attempt({**record, **outcome})
+    seconds = 0.0 if on_shard is None else on_shard["seconds"]
+    folder.write_attempt(as_lost({**record, "seconds": seconds}, kind))
     return kind
 
 
@@ -178,7 +171,7 @@ def failure_of(
     """
     status = job_status(folder)
     if status.failed and folder.job.layout == "gang":  # it has one shard
-        return status.message.removeprefix("shard 0: ")
+        return folder.quarantined().get(0, status.message)
     if status.failed:
         return f"{status.failed} of {status.num_shards} shards failed: {status.message}"
     if refusal:

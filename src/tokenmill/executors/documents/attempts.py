@@ -10,6 +10,10 @@ from typing import Any
 from tokenmill.executors.documents.faults import RECORD_KEY, FaultSearch
 from tokenmill.executors.documents.stalls import StallThread, StallTimer
 from tokenmill.executors.documents.watch import SearchStep
+from tokenmill.executors.evidence.records import (
+    Failure,
+    as_lost,
+)
 from tokenmill.executors.job import Task
 from tokenmill.executors.leases import Heartbeat
 from tokenmill.executors.ledger import JobFolder
@@ -31,7 +35,7 @@ def watch_documents(
     def give_up(step: SearchStep) -> None:
         if may_exit:
             try:
-                record_search_step(folder, record, watch.search, step, "lost")
+                record_search_step(folder, record, watch.search, step, has_died=True)
             finally:
                 os._exit(1)
 
@@ -51,9 +55,9 @@ def watch_documents(
 
 
 def record_search_step(
-    folder: JobFolder, record: Mapping[str, Any], search: FaultSearch, step: SearchStep, outcome: str
+    folder: JobFolder, record: Mapping[str, Any], search: FaultSearch, step: SearchStep, *, has_died: bool
 ) -> None:
-    """Record the end of an attempt with its findings; the outcome is ``lost`` if its process has ended."""
+    """Record the end of an attempt with its findings; ``has_died`` if its process has ended with it."""
     note = _note(folder, search)
     trial = search.trial
     for fault in step.faults:
@@ -63,14 +67,14 @@ def record_search_step(
         note["faults"].append(asdict(fault) | texts)
     if step.excused is not None:
         note["excused"].append([step.excused.block, step.excused.kind])
-    ending = {
-        "outcome": outcome,
-        "class": "document",
-        "error": folder.redactor.text(str(step)),
-        "ended": time.time(),
-        "seconds": time.time() - record["started"],
-    }
-    folder.write_attempt({**record, **ending, RECORD_KEY: note})
+    message = folder.redactor.text(str(step))
+    ended = {**record, "ended": time.time(), "seconds": time.time() - record["started"], RECORD_KEY: note}
+    if has_died:
+        folder.write_attempt(as_lost(ended, "document", message))
+    else:
+        folder.write_attempt(
+            ended | {"outcome": "error", "class": "document", **Failure(message=message).to_json()}
+        )
 
 
 def _note(folder: JobFolder, search: FaultSearch) -> dict[str, Any]:

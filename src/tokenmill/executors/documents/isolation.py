@@ -28,6 +28,10 @@ from tokenmill.executors.documents.attempts import record_search_step
 from tokenmill.executors.documents.faults import DocumentFault, FaultSearch
 from tokenmill.executors.documents.stalls import StallTimer
 from tokenmill.executors.documents.watch import DocumentWatch, SearchStep, Work, describe_work
+from tokenmill.executors.evidence.records import (
+    Failure,
+    as_lost,
+)
 from tokenmill.executors.job import Job, Shard
 from tokenmill.executors.leases import HEARTBEATS_PER_LEASE, peak_rss_bytes
 from tokenmill.executors.ledger import JobFolder
@@ -119,7 +123,7 @@ def run_isolated(
         folder.write_attempt(record | {"outcome": outcome})
         return outcome
     if stall is not None:
-        record_search_step(folder, record, watch.search, SearchStep([stall]), "lost")
+        record_search_step(folder, record, watch.search, SearchStep([stall]), has_died=True)
         return "search"
     return _record_death(
         folder, record, child.exitcode or 0, None if stop.requested() else marker.read(), watch
@@ -167,18 +171,18 @@ def _record_death(
     if work is not None:
         fault = replace(work, kind="crashed", detail=message)
         if watch.search.may_blame(work.block, "crashed") and (watch.is_at_memory_cap or not is_oom):
-            record_search_step(folder, record, watch.search, SearchStep([fault]), "lost")
+            record_search_step(folder, record, watch.search, SearchStep([fault]), has_died=True)
             return "search"
         message = folder.redactor.text(str(fault))
     if is_oom:
-        ending = {"outcome": "lost", "class": "oom"}
+        ended = as_lost(record, "oom", message)
     elif work is not None:
         # The block crashes whatever it is given, which is as much the entry's error as an exception is.
-        ending = {"outcome": "error", "class": "error"}
         message += "; it also crashes on other documents, so none is skipped"
+        ended = {**record, "outcome": "error", "class": "error", **Failure(message=message).to_json()}
     else:
-        ending = {"outcome": "lost", "class": "killed"}
-    folder.write_attempt({**record, **ending, "error": message})
+        ended = as_lost(record, "killed", message)
+    folder.write_attempt(ended)
     return "error"
 
 

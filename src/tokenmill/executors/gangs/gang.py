@@ -11,6 +11,10 @@ import os
 from collections.abc import Iterator
 
 from tokenmill.executors.attempt import TaskPosition, attempt_name, run_attempt, shard_of
+from tokenmill.executors.evidence.records import (
+    as_lost,
+    read_records,
+)
 from tokenmill.executors.failures import OWN
 from tokenmill.executors.leases import Heartbeat
 from tokenmill.executors.ledger import JobFolder
@@ -37,19 +41,13 @@ def work_gang(folder: JobFolder, place: TaskPosition, stop: Stop) -> str:
         folder.lease(place.launch, shard.index, {"task": 0, "pid": os.getpid()})
     if place.rank == 0 and place.step is None:
         close_predecessors(folder, place)
-        if reason := folder.quarantine_reason(shard.index):
-            folder.quarantine(shard.index, reason)
+        if folder.quarantine_if_due(shard.index):
             return "error"
     with _heartbeat(folder, place, shard.index):
         outcome = run_attempt(folder, shard, place, stop.requested)
     _log.info("rank %d: %s", place.rank, outcome)
-    if (
-        outcome == "error"
-        and not place.on_slurm
-        and _is_at_fault(folder, place)
-        and (reason := folder.quarantine_reason(shard.index))
-    ):
-        folder.quarantine(shard.index, reason)
+    if outcome == "error" and not place.on_slurm and _is_at_fault(folder, place):
+        folder.quarantine_if_due(shard.index)
     if outcome in ("done", "late") and place.rank == 0:
         folder.publish_manifest()
     return outcome
@@ -70,7 +68,7 @@ def _is_at_fault(folder: JobFolder, place: TaskPosition) -> bool:
     """False for a rank that only lost its peers: the driver will classify their failure."""
     name = attempt_name(place, "gang")
     own = folder.attempts(f"{0:05d}.{name}.rank{place.rank}.")
-    return any(record.get("class", "error") in OWN for record in own)
+    return any(record.kind in OWN for record in read_records(own))
 
 
 def close_predecessors(folder: JobFolder, place: TaskPosition) -> None:
@@ -79,6 +77,4 @@ def close_predecessors(folder: JobFolder, place: TaskPosition) -> None:
     for record in folder.attempts(place.launch):
         if record["outcome"] == "running" and record["attempt"] != mine:
             error = f"ended unexpectedly on {record['host']}; attempt {mine} was started in its place"
-            folder.write_attempt(
-                {**record, "outcome": "lost", "class": "lost", "error": error, "seconds": 0.0}
-            )
+            folder.write_attempt(as_lost(record, "lost", error))

@@ -40,6 +40,7 @@ def check_gpu_health(task: Task) -> None:
         raise NodeError(
             "a GPU of this node is faulty",
             where=f"node {task.host}, rank {task.rank}",
+            names_rank=True,
             expected="a GPU that answers, without uncorrectable memory errors",
             got="; ".join(faults),
             fix="report the node to the cluster's administrators, with the output of `nvidia-smi -q` on it; "

@@ -25,6 +25,8 @@ PATIENCE_SECONDS = 20.0
 """Time that a rank keeps waiting after a stop request: its peers may be about to make the same call."""
 MAX_SKEW_SECONDS = 1.0
 """Clock skew above which a warning is logged."""
+TIMEOUT_KEY = "roll_call_timed_out"
+"""Key in the record of a rank that has waited for others in vain."""
 _ROSTER = "roster"
 
 
@@ -51,6 +53,7 @@ def check_size(task: Task) -> None:
     raise WorldError(
         "every process is a world of its own" if alone else "a gang of the wrong size",
         where=f"job {task.job.name}, rank {task.rank}",
+        names_rank=True,
         expected=f"{wanted} ranks",
         got="rank 0 of 1" if alone else f"{task.world_size} ranks",
         fix="start one worker per rank with a single srun, as the script in submissions/ does; "
@@ -107,6 +110,7 @@ def _duplicate_rank_error(task: Task, own: Mapping[str, Any]) -> GangError:
     other = task.published(f"here-{task.rank}") or {}
     return GangError(
         f"two processes are rank {task.rank}",
+        names_rank=True,
         where=f"job {task.job.name}, attempt {task.attempt}",
         expected=f"ranks 0 to {task.world_size - 1}, once each",
         got=f"process {other.get('pid')} on {other.get('host')} and process {own['pid']} on {own['host']}",
@@ -129,6 +133,7 @@ def _gather(
         if not missing:
             return arrived
         if time.monotonic() > deadline:
+            task.findings[TIMEOUT_KEY] = True
             raise GangError(
                 "ranks did not come to the roll call",
                 where=f"job {task.job.name}, attempt {task.attempt}",
@@ -144,6 +149,7 @@ def _wait_for_roster(task: Task, timeout_seconds: float) -> dict[str, Any]:
     deadline, pause = time.monotonic() + timeout_seconds, 0.005
     while (roster := task.published(_ROSTER)) is None:
         if time.monotonic() > deadline:
+            task.findings[TIMEOUT_KEY] = True
             raise GangError(
                 "rank 0 did not answer the roll call",
                 where=f"job {task.job.name}, rank {task.rank} of {task.world_size}, attempt {task.attempt}",

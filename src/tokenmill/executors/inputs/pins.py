@@ -26,7 +26,7 @@ from tokenmill.storage import FileInfo
 __all__ = ["pin_inputs"]
 
 _PLAN = "plan.jsonl"
-_REASONS = tuple(f"{kind.__name__}:" for kind in (InputChangedError, FormatError))
+_ERROR_TYPES = (InputChangedError.__name__, FormatError.__name__)
 """Failures after which a file may have been replaced."""
 _log = logging.getLogger("tokenmill.driver")
 
@@ -146,9 +146,9 @@ def _accept_changes(run_url: str, readers: Mapping[str, Sequence[JobFolder]]) ->
 def _replaced_files(folder: JobFolder) -> list[FileInfo]:
     """Current state of the files of quarantined shards that are no longer of their planned version."""
     failed = {
-        shard: reason
-        for shard, reason in folder.quarantined().items()
-        if any(map(reason.__contains__, _REASONS))
+        shard: failure.message
+        for shard, failure in folder.final_failures().items()
+        if failure.error_type in _ERROR_TYPES
     }
     if not failed or folder.num_shards() is None:
         return []

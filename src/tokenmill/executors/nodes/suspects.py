@@ -14,11 +14,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill.executors.failures import CLASSES, NOT_THE_NODE
+from tokenmill.executors.evidence.records import (
+    AttemptRecord,
+)
+from tokenmill.executors.failures import NOT_THE_NODE, find_culprits, find_own_errors
 
-__all__ = ["Cause", "StepEnd", "find_cause", "is_minority", "summary"]
+__all__ = ["Cause", "StepEnd", "find_cause", "is_minority"]
 
-MAX_SUMMARY_CHARACTERS = 400
 Record = Mapping[str, Any]
 
 
@@ -66,66 +68,53 @@ def is_minority(num_faulty: int, num_nodes: int) -> bool:
     return num_faulty < num_nodes and num_faulty <= max(2, num_nodes // 8)
 
 
-def summary(error: str) -> str:
-    """Return an error with its details on one line of limited length."""
-    lines = [line.strip() for line in error.splitlines() if not line.startswith(("  where:", "  fix:"))]
-    return "; ".join(filter(None, lines))[:MAX_SUMMARY_CHARACTERS]
-
-
 def find_cause(records: Sequence[Record], end: StepEnd) -> Cause:
     """Return the cause of an attempt that failed, given the records of its ranks."""
-    failed = [record for record in records if record["outcome"] in ("error", "lost", "running")]
-    own = [record for record in failed if _has_own_error(record)]
-    worst = min(own, key=lambda record: CLASSES.index(record.get("class") or "error"), default=None)
+    return weigh_evidence([AttemptRecord.from_json(record) for record in records], end)
+
+
+def weigh_evidence(records: Sequence[AttemptRecord], end: StepEnd) -> Cause:
+    """As ``find_cause``, for typed records."""
+    own = find_own_errors(records)
     if end.failed_nodes:
         return Cause(kind="node", error="the node failed", nodes=end.failed_nodes)
     if end.is_out_of_memory:
         return Cause(kind="oom", error="a rank ran out of memory")
-    if any(record.get("class") == "disk" for record in own):
+    if any(record.first_kind == "disk" for record in own):
         return Cause(kind="disk", error="the disk or the quota is full")
     if end.is_outage:
         return Cause(kind="storage", error="the run folder could not be written")
-    nodes = {*end.nodes, *(str(record["host"]) for record in records)}
-    if worst is None:
+    nodes = {*end.nodes, *(record.host for record in records)}
+    if not own:
         return _cause_without_error(records, end, nodes)
-    kind = str(worst.get("class") or "error")
-    culprits = [record for record in own if (record.get("class") or "error") == kind]
-    if kind == "hang":
-        named = {rank for record in records for rank in record.get("hangs", ())}
-        culprits = [record for record in records if record["rank"] in named]
-    suspects = _hosts(culprits)
+    kind = own[0].first_kind
+    suspects = _hosts(find_culprits(records))
     # A faulty GPU is blamed even if the gang has one node.
     is_local = is_minority(len(suspects), len(nodes)) or (
         len(nodes) == 1 and (kind == "hardware" or end.has_spare)
     )
     return Cause(
         kind=kind,
-        error=summary(str(worst.get("error", ""))),
+        error=own[0].failure.error_summary,
         nodes=suspects if is_local and kind not in NOT_THE_NODE else (),
         is_certain=kind == "hardware",
     )
 
 
-def _has_own_error(record: Record) -> bool:
-    return record["outcome"] == "error" and not str(record.get("error")).startswith(
-        ("GangError", "StartError")
-    )
-
-
-def _cause_without_error(records: Sequence[Record], end: StepEnd, nodes: set[str]) -> Cause:
+def _cause_without_error(records: Sequence[AttemptRecord], end: StepEnd, nodes: set[str]) -> Cause:
     """Return the cause of an attempt in which no rank recorded an error of its own."""
-    reported = next((str(record["class"]) for record in records if record["outcome"] == "lost"), "")
+    reported = next((record.kind for record in records if record.outcome == "lost"), "")
     if reported in (*NOT_THE_NODE, "oom"):
         return Cause(kind=reported, error=f"the scheduler ended it ({reported})")
     if end.is_interrupted:
         return Cause(kind="lost", error="its submission was requeued, preempted or killed, or lost a node")
     began = set(_hosts(records))
-    silent = set(_hosts(record for record in records if record["outcome"] in ("running", "lost")))
+    silent = set(_hosts(find_culprits(records)))
     first = set(end.first_nodes) & (silent | (nodes - began))
     suspects = first or nodes - began or silent
     if not suspects:  # every rank has only lost its peers
-        errors = (str(record["error"]) for record in records if record["outcome"] == "error")
-        return Cause(kind="lost", error=summary(next(errors, "its ranks ended")))
+        errors = (record.failure.error_summary for record in records if record.outcome == "error")
+        return Cause(kind="lost", error=next(errors, "its ranks ended"))
     has_begun = bool(suspects & began)
     what = "a rank ended unexpectedly" if has_begun else "its ranks did not start"
     is_local = is_minority(len(suspects), len(nodes)) or (len(nodes) == 1 and end.has_spare)
@@ -137,5 +126,5 @@ def _cause_without_error(records: Sequence[Record], end: StepEnd, nodes: set[str
     )
 
 
-def _hosts(records: Iterable[Record]) -> tuple[str, ...]:
-    return tuple(sorted({str(record["host"]) for record in records}))
+def _hosts(records: Iterable[AttemptRecord]) -> tuple[str, ...]:
+    return tuple(sorted({record.host for record in records}))

@@ -7,6 +7,11 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import StorageError
+from tokenmill.executors.evidence.records import (
+    Failure,
+    read_records,
+    since_progress,
+)
 from tokenmill.executors.quota.archives import Archives, kept_members, members, read_present
 from tokenmill.executors.quota.layout import PER_GROUP, FileLayout, group_name, is_numbered, number_of
 
@@ -26,7 +31,7 @@ class AttemptFiles:
         """Write or rewrite a record; failures and stops are written durably."""
         url = self.record_url(record["shard"], record["attempt"], record["rank"])
         durable = record["outcome"] not in ("running", "done", "late")
-        if record["outcome"] == "lost" and str(record.get("error")).startswith("GangError:"):
+        if record["outcome"] == "lost" and Failure.from_json(record).is_peer_loss:
             durable = False  # one of thousands that only followed the rank at fault
         storage.write_atomic(url, storage.dump_json(dict(record)), durable=durable)
 
@@ -67,13 +72,16 @@ class AttemptFiles:
         records = (self._parse(path, data) for path, data in read_present(self._url, paths))
         return sorted(records, key=lambda record: record["rank"])
 
-    def read_recent(self, part: str) -> list[dict[str, Any]]:
+    def read_recent(
+        self, part: str, launch_number: Callable[[str], int] | None = None
+    ) -> list[dict[str, Any]]:
         """Records of an unfinished gang for ``JobFolder.recent_attempts``, by attempt and rank."""
-        firsts = sorted(self._read_one_rank(), key=lambda record: record["started"])
+        firsts = read_records(self._read_one_rank(), launch_number)
+        counted = {first.attempt for first in since_progress(firsts)}
         records: list[dict[str, Any]] = []
-        for first in (each for each in firsts if part in f"{each['shard']:05d}.{each['attempt']}."):
-            is_open = first["outcome"] == "running" or first.get("progress") == firsts[-1].get("progress")
-            records += self.read_ranks(first["attempt"]) if is_open else [first]
+        for first in (each for each in firsts if part in f"{each.shard:05d}.{each.attempt}."):
+            is_open = first.outcome == "running" or first.attempt in counted
+            records += self.read_ranks(first.attempt) if is_open else [dict(first.stored)]
         return records
 
     def _read_one_rank(self) -> list[dict[str, Any]]:

@@ -222,12 +222,14 @@ class Recovery:
             raise kind(
                 "one node cannot read a checkpoint that other nodes read",
                 where=where,
+                names_rank=True,
                 got=fault.text,
                 fix=f"check the mount of the run's file system on {fault.host}",
             ) from cause
         raise StorageError(
             "a checkpoint cannot be read; all checkpoints stay as they are",
             where=where,
+            names_rank=True,
             got=fault.text,
             fix=f"make it readable, then run tokenmill resume {self._run_folder()}{alternative}",
         ) from cause

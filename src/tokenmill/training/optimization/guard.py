@@ -127,6 +127,7 @@ class Guard:
         raise DivergenceError(
             f"{what} is not finite",
             where=f"step {step}, {where}",
+            names_rank=True,
             expected="a finite number",
             got=f"{self._in_a_row} such steps in a row",
             fix="lower the learning rate: --set jobs.JOB.config.schedule.peak_learning_rate=RATE; "
@@ -151,6 +152,7 @@ class Guard:
         raise DivergenceError(
             "the loss keeps spiking",
             where=f"step {step}, all ranks",
+            names_rank=True,
             expected=f"at most {self._spike_limit():.4f}, by spike_factor={self._config.spike_factor:g}",
             got=f"{loss:.4f}, after {self._config.max_roll_backs} rollbacks",
             fix="lower the learning rate: --set jobs.JOB.config.schedule.peak_learning_rate=RATE; "

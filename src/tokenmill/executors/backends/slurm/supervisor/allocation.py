@@ -6,6 +6,7 @@ import re
 import subprocess
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from tokenmill.environment import variable
@@ -90,11 +91,26 @@ class Allocation:
         return True
 
 
+@dataclass(frozen=True, kw_only=True)
+class NodeFault:
+    """A failed check of a node."""
+
+    reason: str
+    has_answered: bool = False
+    """Whether the node is alive, and only lacks the run folder."""
+
+
 def check_nodes(nodes: Sequence[str], folder: str) -> dict[str, str] | None:
     """Let every node write, read and remove a file in a folder; return the faulty nodes with the reason.
 
     Returns None if no node has answered, so that the fault is more likely srun's or the controller's.
     """
+    faults = find_node_faults(nodes, folder)
+    return None if faults is None else {node: fault.reason for node, fault in faults.items()}
+
+
+def find_node_faults(nodes: Sequence[str], folder: str) -> dict[str, NodeFault] | None:
+    """As ``check_nodes``, with typed faults."""
     size = [f"--nodes={len(nodes)}", f"--ntasks={len(nodes)}", "--ntasks-per-node=1"]
     flags = [*OVERLAP, "--kill-on-bad-exit=0", "--mpi=none", "--job-name=node-check"]
     command = ["srun", *size, f"--nodelist={','.join(nodes)}", *flags, "/bin/sh", "-c", _CHECK, folder]
@@ -102,13 +118,15 @@ def check_nodes(nodes: Sequence[str], folder: str) -> dict[str, str] | None:
     answers = dict(re.findall(r"^node-check (\S+) (.*)$", output, re.MULTILINE))
     # srun gives up the whole step when one node refuses it, so the silence of the others means nothing.
     if refused := {node: why for node, why in _LAUNCH_FAILED.findall(output) if node in nodes}:
-        return {node: f"it starts no step ({why.strip()})" for node, why in refused.items()}
+        return {node: NodeFault(reason=f"it starts no step ({why.strip()})") for node, why in refused.items()}
     if not answers:
         _log.warning("the nodes could not be checked: %s", " ".join(output.split()) or "srun did not answer")
         return None
-    silent = f"it did not answer a check of the run folder within {CHECK_SECONDS:g} s"
+    silent = NodeFault(reason=f"it did not answer a check of the run folder within {CHECK_SECONDS:g} s")
     return {
-        node: f"{NO_FOLDER} ({answers[node]})" if node in answers else silent
+        node: NodeFault(reason=f"{NO_FOLDER} ({answers[node]})", has_answered=True)
+        if node in answers
+        else silent
         for node in nodes
         if answers.get(node) != "ok"
     }

@@ -9,9 +9,10 @@ from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import NodeError
 from tokenmill.executors.backends.slurm.queued import nodes_of_partitions
-from tokenmill.executors.backends.slurm.supervisor.allocation import NO_FOLDER, check_nodes
+from tokenmill.executors.backends.slurm.supervisor.allocation import check_nodes, find_node_faults
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.nodes.exclusions import Exclusion, exclude_node, read_exclusions
+from tokenmill.executors.nodes.blame import exclude_faulty
+from tokenmill.executors.nodes.exclusions import Exclusion, read_exclusions
 from tokenmill.executors.nodes.suspects import is_minority
 
 __all__ = ["NodeChooser"]
@@ -88,8 +89,8 @@ class NodeChooser:
 
     def find_dead(self, nodes: Sequence[str], attempt: str) -> list[str]:
         """Exclude and return those nodes of a step that do not answer, while the batch host does."""
-        faulty = check_nodes(list(dict.fromkeys([*nodes, self._batch_host])), self._path) or {}
-        dead = {node: why for node, why in faulty.items() if not why.startswith(NO_FOLDER)}
+        faulty = find_node_faults(list(dict.fromkeys([*nodes, self._batch_host])), self._path) or {}
+        dead = {node: fault.reason for node, fault in faulty.items() if not fault.has_answered}
         if self._batch_host in faulty or not is_minority(len(dead), len({*nodes, self._batch_host})):
             return []  # the storage is the likelier cause
         self._exclude(dead, attempt)
@@ -141,5 +142,4 @@ class NodeChooser:
     def _exclude(self, faulty: Mapping[str, str], attempt: str) -> None:
         for node, reason in faulty.items():
             _log.warning("node %s fails its check: %s", node, reason)
-            exclusion = Exclusion(node=node, reason=reason, job=self._folder.job.name, evidence=attempt)
-            exclude_node(self._folder.run_url, exclusion)
+        exclude_faulty(self._folder, faulty, attempt)

@@ -35,16 +35,19 @@ from tokenmill.executors.backends.slurm.supervisor.allocation import (
 from tokenmill.executors.backends.slurm.supervisor.host_watch import HostWatch
 from tokenmill.executors.backends.slurm.supervisor.node_choice import NodeChooser
 from tokenmill.executors.backends.slurm.supervisor.step_watch import StepWatch
+from tokenmill.executors.evidence.records import (
+    AttemptRecord,
+    since_progress,
+)
 from tokenmill.executors.failures import is_outage
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.nodes.blame import (
-    Verdict,
     judge_attempt,
     read_verdicts,
     report_stop,
-    since_progress,
 )
 from tokenmill.executors.nodes.exclusions import excluded_nodes
+from tokenmill.executors.nodes.judge import Verdict
 from tokenmill.executors.nodes.suspects import StepEnd
 from tokenmill.object_store.retries import Backoff
 
@@ -282,8 +285,7 @@ class _Supervisor:
         folder = self._folder
         verdict = judge_attempt(folder, attempt, end, records=records)
         _log.warning("attempt %s ended %s", attempt, verdict.text)
-        if reason := folder.quarantine_reason(0):
-            folder.quarantine(0, reason)
+        folder.quarantine_if_due(0)
         return verdict
 
     def _settled_code(self) -> int | None:
@@ -330,7 +332,7 @@ def _starts_nowhere(streak: Sequence[Verdict], max_lost: int) -> bool:
 
 
 def _has_failed(records: Sequence[dict[str, object]]) -> bool:
-    return any(record["outcome"] in ("running", "error", "lost") for record in records)
+    return any(record.has_failed or record.is_silent for record in map(AttemptRecord.from_json, records))
 
 
 def _step_command(srun: Sequence[str], step: int, nodes: Sequence[str]) -> list[str]:

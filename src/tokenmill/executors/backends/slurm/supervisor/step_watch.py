@@ -19,7 +19,8 @@ from tokenmill.executors.control.outage import outage_event
 from tokenmill.executors.events import Event, read_events, record_event
 from tokenmill.executors.failures import is_outage
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.nodes.exclusions import Exclusion, exclude_node, excluded_nodes
+from tokenmill.executors.nodes.blame import exclude_faulty
+from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.run_state import driver_of
 
 __all__ = ["StepWatch"]
@@ -155,8 +156,7 @@ class StepWatch:
             node = event.details.get("host")
             is_lasting = event.kind == "straggler" and event.details.get("replace")
             if is_lasting and event.details.get("attempt") == attempt and node in self._nodes:
-                exclusion = Exclusion(node=str(node), reason=event.text, job=event.job, evidence=str(attempt))
-                exclude_node(run_url, exclusion)
+                exclude_faulty(self._folder, {str(node): event.text}, str(attempt))
             self._known.add(name)
         excluded = set(excluded_nodes(run_url))  # an operator may have excluded one too
         unwanted = [node for node in self._nodes if node in excluded]

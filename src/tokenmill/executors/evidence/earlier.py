@@ -1,0 +1,48 @@
+"""The fields that records of releases before 0.5.0 lack, recovered from their messages and names.
+
+Only this module reads tokenmill's own messages. Their words are those of released code, and so are fixed.
+"""
+
+import re
+from typing import Any
+
+__all__ = ["summary"]
+
+MAX_SUMMARY_CHARACTERS = 400
+PEER_LOSS_PREFIX = "GangError: "
+"""Frozen code of those releases recognises a rank that only lost its peers by this beginning."""
+_TYPE = re.compile(r"(?:rank \d+ of \d+ on \S+: )?(\w+): ")
+_GANG_ATTEMPT = re.compile(r"-s(\d+)r(\d+)(?:n(\d+))?$")
+
+
+def recover_error_fields(message: str) -> dict[str, Any]:
+    """Return the fields of a ``Failure``, from the error of an attempt or the reason of a quarantine.
+
+    >>> recover_error_fields("rank 1 of 2 on node3: DivergenceError: the loss is not finite")["error_type"]
+    'DivergenceError'
+    """
+    match = _TYPE.match(message)
+    error_type = match[1] if match else ""
+    return {
+        "error_type": error_type,
+        "error_summary": summary(message),
+        "is_peer_loss": error_type in ("GangError", "StartError"),
+        "names_rank": re.search(r"\n  where: .*\branks?\b", message) is not None,
+        "suggests_override": "--set" in message,
+    }
+
+
+def summary(error: str) -> str:
+    """Return an error with its details on one line of limited length."""
+    lines = [line.strip() for line in error.splitlines() if not line.startswith(("  where:", "  fix:"))]
+    return "; ".join(filter(None, lines))[:MAX_SUMMARY_CHARACTERS]
+
+
+def recover_place_in_launch(attempt: str) -> tuple[int, ...]:
+    """Return segment, requeue and restart from the name of a gang's attempt; an array's name has none.
+
+    >>> recover_place_in_launch("0a-s1r0n12"), recover_place_in_launch("0a-3f9c01")
+    ((1, 0, 12), ())
+    """
+    match = _GANG_ATTEMPT.search(attempt)
+    return tuple(map(int, match.groups("0"))) if match else ()
