@@ -60,7 +60,7 @@ from tokenmill.executors.quota.release import release_ready
 from tokenmill.executors.quota.removal import Remover, withdraw_progress
 from tokenmill.executors.record.files import has_manifest, is_job
 from tokenmill.executors.secrets import Redactor
-from tokenmill.executors.sources import Source, digest_of, files_of_parts, recorded_source
+from tokenmill.executors.sources import Source, digest_of, files_of_parts, files_of_port, recorded_source
 from tokenmill.object_store.run_names import JOB_YAML, MANIFEST_JSON
 
 __all__ = ["FORMAT", "JobFolder", "input_files"]
@@ -615,23 +615,4 @@ def _parent_files(source: Source) -> list[InputFile]:
             got=f"{len(parent.done())} of {parent.num_shards()} shards done",
             fix="tokenmill resume",
         )
-    ports = sorted({output["name"].partition("/")[0] for output in manifest["outputs"]})
-    if source.port and source.port not in ports:
-        raise InputError(
-            "a job has no such output port",
-            where=f"job {manifest['name']}",
-            expected=" or ".join(ports) or "an output",
-            got=source.port,
-            fix=f"name one of these in the recipe, as {manifest['name']}.PORT",
-        )
-    prefix = f"{source.port}/" if source.port else ""
-    return [
-        InputFile(
-            url=parent.at(output["path"]),
-            name=output["name"],
-            num_bytes=output["bytes"],
-            sha256=output["sha256"],
-        )
-        for output in manifest["outputs"]
-        if output["name"].startswith(prefix)
-    ]
+    return files_of_port(manifest, source.port, parent.at)

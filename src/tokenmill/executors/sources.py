@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.errors import InputError
 from tokenmill.executors.plan import InputFile
 
 __all__ = ["Source", "digest_of", "short_names"]
@@ -83,3 +84,31 @@ def short_names(urls: Sequence[str]) -> dict[str, str]:
     while all(len(parts) > common for parts in split) and len({parts[common] for parts in split}) == 1:
         common += 1
     return {url: "/".join(url.split("/")[common:]) for url in urls}
+
+
+def files_of_port(manifest: Mapping[str, Any], port: str, locate: Callable[[str], str]) -> list[InputFile]:
+    """Return the outputs of a complete job at one port, or all; ``locate`` gives the URL of a path.
+
+    Raises:
+        InputError: the job has no such port.
+    """
+    ports = sorted({output["name"].partition("/")[0] for output in manifest["outputs"]})
+    if port and port not in ports:
+        raise InputError(
+            "a job has no such output port",
+            where=f"job {manifest['name']}",
+            expected=" or ".join(ports) or "an output",
+            got=port,
+            fix=f"name one of these in the recipe, as {manifest['name']}.PORT",
+        )
+    prefix = f"{port}/" if port else ""
+    return [
+        InputFile(
+            url=locate(output["path"]),
+            name=output["name"],
+            num_bytes=output["bytes"],
+            sha256=output["sha256"],
+        )
+        for output in manifest["outputs"]
+        if output["name"].startswith(prefix)
+    ]

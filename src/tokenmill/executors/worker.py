@@ -5,9 +5,7 @@ The same code runs in every executor. Only this module and ``environment`` read 
 
 import argparse
 import atexit
-import functools
 import gc
-import hashlib
 import logging
 import os
 import re
@@ -28,7 +26,7 @@ from tokenmill.executors.array import work_array
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.packages import check_packages
-from tokenmill.executors.frozen.versions import read_driver_version
+from tokenmill.executors.frozen.versions import check_code, code_digest, read_driver_version
 from tokenmill.executors.gangs.gang import work_gang
 from tokenmill.executors.job import Shard
 from tokenmill.executors.launch import is_queued
@@ -45,7 +43,6 @@ __all__ = [
     "VISIBLE_GPUS",
     "TorchrunRank",
     "allocated_tasks",
-    "code_digest",
     "collect_less_often",
     "environment",
     "install_secrets",
@@ -117,16 +114,6 @@ def _given_position(folder: JobFolder, options: argparse.Namespace) -> TaskPosit
     if folder.job.layout == "gang":
         return replace(place, rank=options.task, world_size=options.num_tasks, local_rank=options.local_rank)
     return replace(place, index=options.task, num_tasks=options.num_tasks)
-
-
-@functools.cache
-def code_digest() -> str:
-    """Digest of the source of this tokenmill; builds between two releases share a version number."""
-    package, digest = Path(tokenmill.__file__).parent, hashlib.sha256()
-    for name in sorted(path.relative_to(package).as_posix() for path in package.rglob("*.py")):
-        if not name.startswith(("configs/", "slurm/")):  # values, which installations hold in different ways
-            digest.update(name.encode() + b"\0" + (package / name).read_bytes() + b"\0")
-    return digest.hexdigest()[:12]
 
 
 def _enter_container(code: str) -> None:
@@ -240,7 +227,7 @@ def work(
 
 
 def check_version(folder: JobFolder) -> None:
-    """Raise ``VersionError`` if another version of tokenmill launched the job."""
+    """Raise ``VersionError`` if another version or build of tokenmill launched the job."""
     if loader.active_snapshot():  # the launch chose this code, whichever driver has written the record since
         return
     wanted = read_driver_version(folder.record)
@@ -252,6 +239,7 @@ def check_version(folder: JobFolder) -> None:
             got=f"tokenmill {tokenmill.__version__}",
             fix="install one version for submission and workers, or run again to launch with this one",
         )
+    check_code(folder.record, folder.url)
 
 
 def _exit_code(folder: JobFolder, launch: str, stop: Stop) -> int:

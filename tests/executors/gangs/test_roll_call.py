@@ -1,6 +1,7 @@
 """The start of a gang: who is missing, there twice, or works on something else is named."""
 
 import logging
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -9,10 +10,18 @@ from typing import Any
 
 import pytest
 
+from tokenmill import __version__
 from tokenmill.errors import GangError, StartError, WorldError
+from tokenmill.executors.frozen.versions import installation_id
 from tokenmill.executors.gangs import roll_call
 from tokenmill.executors.gangs.roll_call import call_roll, check_size, stop_check
 from tokenmill.executors.job import Job, Resources, Shard, Task, TaskStopped
+
+
+@pytest.fixture(autouse=True)
+def constant_digest(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reading the source would count against the short timeouts here."""
+    monkeypatch.setattr("tokenmill.executors.gangs.roll_call.read_code_digest", lambda: "original")
 
 
 def task_of(folder: Path, rank: int, world_size: int, **values: Any) -> Task:
@@ -86,6 +95,26 @@ def test_ranks_of_another_job_are_named(tmp_path: Path) -> None:
     found = call(tmp_path, [time.time] * 3, ["i", "i", "j"])
     assert "ranks do not agree on identity" in str(found[0])
     assert "rank 2 on" in str(found[0])
+
+
+@pytest.mark.parametrize("difference", [{}, {"host": "n7"}, {"installation": "another"}])
+def test_other_code_is_refused_unless_one_checkout_was_edited(tmp_path: Path, difference) -> None:
+    here = {"identity": "i", "tokenmill": __version__, "world_size": 2, "time": 0.0, "code_digest": "edited"}
+    here |= {"host": socket.gethostname(), "installation": installation_id()}
+    task_of(tmp_path, 1, 2).publish("here-1", here | difference)
+    if difference:
+        with pytest.raises(GangError, match="ranks do not agree on code_digest"):
+            call_roll(task_of(tmp_path, 0, 2), "i")
+    else:
+        call_roll(task_of(tmp_path, 0, 2), "i")
+
+
+def test_a_rank_records_that_it_has_waited_in_vain(tmp_path: Path) -> None:
+    for rank in (0, 1):
+        task = task_of(tmp_path, rank, 3)
+        with pytest.raises(GangError):
+            call_roll(task, "i", timeout_seconds=0)
+        assert task.findings["roll_call_timed_out"]
 
 
 def test_the_end_is_announced_while_ranks_are_missing(tmp_path: Path) -> None:

@@ -14,7 +14,6 @@ parents' workloads suggest; if its plan turns out to need more, it is submitted 
 import functools
 import itertools
 import logging
-import shlex
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
@@ -39,13 +38,11 @@ from tokenmill.executors.control.postmortem import (
     is_classified,
     losses,
     next_resources,
+    next_step,
 )
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.control.trust import confirm_run
-from tokenmill.executors.evidence.records import (
-    Failure,
-)
-from tokenmill.executors.frozen.updates import prepare_code, resume_command
+from tokenmill.executors.frozen.updates import prepare_code
 from tokenmill.executors.graph import Node, lay_out, refuse_foreign
 from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.latest import refresh_latest, show_latest
@@ -132,31 +129,14 @@ def run_recipe(
         if relay is None or not driver.is_queued:
             raise refusals[0]
     elif not (detach and driver.is_queued) and failures:
+        folders = {name: node.folder for name, node in nodes.items() if name not in excused}
         raise JobError(
             "the run is not complete",
             where=run_url,
             got="\n".join(failures).replace("\n", "\n       "),
-            fix=_fix_of(driver, excused, failed_before, run_url),
+            fix=next_step(folders, refusals, failed_before, run_url),
         )
     return driver.statuses()
-
-
-def _fix_of(driver: "Driver", excused: Collection[str], failed_before: Sequence[str], run_url: str) -> str:
-    """Return the next step after failures; ``failed_before`` are the jobs that had some at the start."""
-    by_job = {
-        name: node.folder.final_failures() for name, node in driver.nodes.items() if name not in excused
-    }
-    failures = [failure for of_job in by_job.values() for failure in of_job.values()]
-    failures += map(Failure.from_error, driver.refusals())
-    if any(failure.suggests_override for failure in failures):
-        return "the command of this run again, with the --set above"
-    fix = f"tokenmill logs {shlex.quote(run_url)} --failed; then {resume_command(run_url)}"
-    if old := [name for name in failed_before if by_job.get(name)]:
-        fix += (
-            f". The failed shards of {', '.join(old)} are from an earlier command and were not tried again; "
-            "this resume tries them with today's code"
-        )
-    return fix
 
 
 class Driver:

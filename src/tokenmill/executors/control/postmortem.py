@@ -1,11 +1,13 @@
 """Analysis of an ended launch: classes of its lost attempts, and resources and nodes for the next launch."""
 
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
 from tokenmill.executors.evidence.records import (
     AttemptRecord,
+    Failure,
     as_lost,
     read_records,
 )
@@ -15,6 +17,7 @@ from tokenmill.executors.failures import (
     final_failure,
     grow_resources,
 )
+from tokenmill.executors.frozen.updates import resume_command
 from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch, is_queued
 from tokenmill.executors.ledger import JobFolder
@@ -181,6 +184,27 @@ def failure_of(
         what = f"{MAX_IDLE_LAUNCHES} launches in a row ended before a task began to work{where}"
         return f"{what}; {_idle_reason(folder, idle[-1])}"
     return "cancelled" if folder.is_cancelled() and status.state != "complete" else ""
+
+
+def next_step(
+    folders: Mapping[str, JobFolder],
+    refusals: Sequence[Exception],
+    failed_before: Sequence[str],
+    run_url: str,
+) -> str:
+    """Return the fix for a run that has failed; ``failed_before`` are the jobs that had at the start."""
+    by_job = {name: folder.final_failures() for name, folder in folders.items()}
+    failures = [failure for of_job in by_job.values() for failure in of_job.values()]
+    failures += map(Failure.from_error, refusals)
+    if any(failure.suggests_override for failure in failures):
+        return "the command of this run again, with the --set above"
+    fix = f"tokenmill logs {shlex.quote(run_url)} --failed; then {resume_command(run_url)}"
+    if old := [name for name in failed_before if by_job.get(name)]:
+        fix += (
+            f". The failed shards of {', '.join(old)} are from an earlier command and were not tried again; "
+            "this resume tries them with today's code"
+        )
+    return fix
 
 
 def _idle_reason(folder: JobFolder, launch: Launch) -> str:

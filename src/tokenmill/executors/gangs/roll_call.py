@@ -15,6 +15,7 @@ from typing import Any
 import tokenmill
 from tokenmill import storage
 from tokenmill.errors import GangError, StartError, WorldError
+from tokenmill.executors.frozen.versions import installation_id, read_code_digest
 from tokenmill.executors.job import Task, TaskStopped
 
 __all__ = ["START_SECONDS", "call_roll", "check_size", "stop_check"]
@@ -76,6 +77,8 @@ def call_roll(
     """
     own: dict[str, Any] = {"rank": task.rank, "world_size": task.world_size, "identity": identity}
     own |= {"tokenmill": tokenmill.__version__, "host": socket.gethostname(), "pid": os.getpid()}
+    # Read anew: ranks that outlive a job, as those of torchrun, would else keep digests from different times.
+    own |= {"code_digest": read_code_digest(), "installation": installation_id()}
     own["time"] = clock()
     if not task.publish(f"here-{task.rank}", own):
         raise _duplicate_rank_error(task, own)
@@ -175,8 +178,8 @@ def _pause(task: Task, seconds: float) -> float:
 
 def _check(task: Task, own: Mapping[str, Any], ranks: Mapping[int, Mapping[str, Any]]) -> None:
     """Refuse ranks that were started for something else."""
-    for key in ("identity", "tokenmill", "world_size"):
-        others = {rank: here[key] for rank, here in ranks.items() if here[key] != own[key]}
+    for key in ("identity", "tokenmill", "code_digest", "world_size"):
+        others = {rank: here.get(key) for rank, here in ranks.items() if not _agree(own, here, key)}
         if others:
             rank, value = next(iter(others.items()))
             raise GangError(
@@ -186,6 +189,12 @@ def _check(task: Task, own: Mapping[str, Any], ranks: Mapping[int, Mapping[str, 
                 got=str(value),
                 fix="give all nodes the same installation and the same run folder",
             )
+
+
+def _agree(own: Mapping[str, Any], other: Mapping[str, Any], key: str) -> bool:
+    if key == "code_digest" and all(other.get(name) == own[name] for name in ("host", "installation")):
+        return True  # both have read the same files, perhaps during an edit
+    return bool(other.get(key) == own[key])
 
 
 def _store_skew(task: Task, written: float) -> float | None:

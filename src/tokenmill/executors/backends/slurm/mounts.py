@@ -18,11 +18,12 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError
-from tokenmill.executors import secrets, worker
+from tokenmill.executors import secrets
 from tokenmill.executors.backends.slurm.container import Container, HostView
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.frozen.loader import IMAGE_OPTION
 from tokenmill.executors.frozen.snapshot import site_folders
+from tokenmill.executors.frozen.versions import code_digest
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.inputs import crawl
 from tokenmill.executors.inputs.listing import list_input, read_pin
@@ -74,7 +75,7 @@ def host_view(
     return HostView(
         mounts=mounts_of(needed, container),
         workdir=workdir,
-        code=worker.code_digest(),
+        code=code_digest(),
         wrappers=storage.join(storage.absolute(run_url), "container"),
         python_options=("-X", f"{IMAGE_OPTION}={snapshot}") if snapshot and _has_own_tokenmill(site) else (),
     )
