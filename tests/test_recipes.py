@@ -8,8 +8,8 @@ import pytest
 
 from tokenmill import config, recipes
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.job import Sharding, Task
+from tokenmill.executors.sites.site import Site
 
 ROOT = Path(__file__).parents[1]
 

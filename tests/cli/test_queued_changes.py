@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 from tokenmill.cli import app
 from tokenmill.executors.backends.slurm import limits
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.job import Job, Resources
+from tokenmill.executors.sites.site import Site
 
 FIRST = "run words.yaml --run-dir held --executor slurm --site site.yaml --set lines=lines.jsonl --detach"
 JOB = Job(name="long", entry="words_jobs.split", resources=Resources(time_seconds=7200))

@@ -15,7 +15,7 @@ from tokenmill.doctor.pairs import network_partners, node_partners
 from tokenmill.doctor.workloads import layouts, parity_training
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
-from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.sites.site import Site
 from tokenmill.training.parallel_config import check
 
 CPU = torch.device("cpu")

@@ -18,11 +18,11 @@ from tokenmill.errors import JobError, StorageError, SubmissionError
 from tokenmill.executors.array import work_array
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.control import driver_lock
 from tokenmill.executors.launch import launches_of
 from tokenmill.executors.leases import Heartbeat, LaunchMonitor, machine_id, start_time
 from tokenmill.executors.run_state import driver_of, job_status, recipe_status
+from tokenmill.executors.sites.site import Site
 from tokenmill.executors.stop import Stop
 from tokenmill.object_store.sharing import user_name
 from tokenmill.operations import cancel as cancelling

@@ -6,9 +6,9 @@ import urllib.request
 import pytest
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.slurm.site import Mail
 from tokenmill.executors.events import Event
 from tokenmill.executors.secrets import Redactor
+from tokenmill.executors.sites.site import Mail
 from tokenmill.object_store.web_client import Access, WebClient
 from tokenmill.operations import notify
 

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 
 from tokenmill.errors import EndpointError, NetworkError
-from tokenmill.executors.backends.slurm.site import Mail
 from tokenmill.executors.events import Event
 from tokenmill.executors.secrets import Redactor
+from tokenmill.executors.sites.site import Mail
 from tokenmill.inference.endpoint import Clock, Endpoint, EndpointConfig
 from tokenmill.object_store import retries
 from tokenmill.object_store.client import Client

@@ -9,9 +9,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.slurm.site import Mail
 from tokenmill.executors.events import Event
 from tokenmill.executors.secrets import Redactor
+from tokenmill.executors.sites.site import Mail
 from tokenmill.object_store.retries import Backoff
 from tokenmill.operations import notify
 from tokenmill.operations.notify import Alert, Notice, channels, send_all

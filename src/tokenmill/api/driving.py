@@ -35,7 +35,6 @@ from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import JobError, StorageError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.capabilities import FreezesCode, HasSite
-from tokenmill.executors.backends.slurm.user_settings import with_user_secrets
 from tokenmill.executors.backends.torchrun import TorchrunExecutor
 from tokenmill.executors.control.controller import check_kind, hand_over, leave_gate
 from tokenmill.executors.control.driver import run_recipe
@@ -51,6 +50,7 @@ from tokenmill.executors.quota.intermediates import releases, with_release
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.executors.secrets.declared import describe_webhooks, find_signed_inputs, recipe_redactor
 from tokenmill.executors.secrets.streams import hide_in_streams
+from tokenmill.executors.sites.user_settings import with_user_secrets
 from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations import report as reports
 from tokenmill.operations.planning.budget import print_budget

@@ -15,13 +15,13 @@ from tokenmill.api.placement import PlacementOptions, read_placement, site_of
 from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, JobError, TokenmillError
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.control.driver_lock import TakenOverError
 from tokenmill.executors.events import Event
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import BEING_CANCELLED, JobStatus, read_run
 from tokenmill.executors.secrets import Redactor, exposure_warning
+from tokenmill.executors.sites.site import Site
 from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.alerts.relay import Relay, warning_on_error
 from tokenmill.operations.cost import total

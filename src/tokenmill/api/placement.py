@@ -16,16 +16,16 @@ from tokenmill.executors.backends.capabilities import ChecksMachine, HasSite
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.backends.mpi.executor import MpiExecutor
 from tokenmill.executors.backends.processes import ProcessesExecutor
-from tokenmill.executors.backends.slurm.client import warn_once
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.site import Site
-from tokenmill.executors.backends.slurm.user_settings import with_user_settings
 from tokenmill.executors.backends.torchrun import TorchrunExecutor
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.frozen.updates import restart_frozen
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.secrets.declared import run_redactor
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.sites.user_settings import with_user_settings
+from tokenmill.executors.submissions import warn_once
 from tokenmill.executors.worker import redactor
 from tokenmill.operations.cost import Prices, record_prices
 from tokenmill.values import plain

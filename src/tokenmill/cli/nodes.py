@@ -12,8 +12,7 @@ from tokenmill import storage
 from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.slurm.hostlist import expand_hostlist
-from tokenmill.executors.backends.slurm.queued import nodes_of_partitions
+from tokenmill.executors.backends.queues import queue_access
 from tokenmill.executors.launch import ChoosesNodes, launches_of
 from tokenmill.executors.nodes.blame import lift_suspicion
 from tokenmill.executors.nodes.exclusions import (
@@ -25,6 +24,7 @@ from tokenmill.executors.nodes.exclusions import (
     read_exclusions,
 )
 from tokenmill.executors.run_state import folders_of, read_run
+from tokenmill.executors.sites.hostlist import expand_hostlist
 from tokenmill.operations.tables import print_table
 from tokenmill.values import unknown
 
@@ -80,7 +80,7 @@ def _change(run_url: str, exclude: str, clear: str, placement: PlacementOptions)
     before = excluded_nodes(run_url)
     added = expand_hostlist(exclude)
     cleared = before if clear == "all" else expand_hostlist(clear)
-    known = nodes_of_partitions(None).names if added else set()
+    known = queue_access().list_nodes() if added else set()
     for node in added:
         check_node_name(node)
         if known and node not in known:

@@ -8,8 +8,8 @@ from typing import Any
 from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.findings import Finding, find
 from tokenmill.doctor.hardware import TrainingSpeed, measured_hardware, training_speed
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.planning.hardware import Hardware
+from tokenmill.executors.sites.site import Site
 
 __all__ = ["Diagnosis", "diagnose"]
 

@@ -9,10 +9,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 from tokenmill import storage
-from tokenmill.executors.backends.slurm.client import warn_once
-from tokenmill.executors.backends.slurm.queue_view import QueuedJob, QueueView, is_open
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.submissions import QueueAnswer, QueuedJob, is_open, warn_once
 
 __all__ = ["Activity", "activity_of", "resume_hint", "running_seconds", "unseen_launches"]
 
@@ -34,7 +33,7 @@ def resume_hint(folder: JobFolder) -> str:
     return f"`tokenmill resume {shlex.quote(storage.absolute(folder.run_url))}` continues"
 
 
-def activity_of(folder: JobFolder, launch: str, queue: QueueView | None) -> Activity:
+def activity_of(folder: JobFolder, launch: str, queue: QueueAnswer | None) -> Activity:
     """Activity of a launch that was submitted to SLURM; without a ``queue``, by heartbeats alone."""
     jobs = queue.jobs(launch) if queue else None
     url = folder.at("submissions", launch, "supervisor.json")
@@ -105,7 +104,7 @@ def _heartbeats(
     return "ended" if num_ended == len(tasks) else "expired"
 
 
-def unseen_launches(launches: Sequence[Launch], queue: QueueView) -> set[str]:
+def unseen_launches(launches: Sequence[Launch], queue: QueueAnswer) -> set[str]:
     """Tokens of launches that may be in a queue that this user cannot see; warns of each."""
     unseen = set()
     for launch in launches:

@@ -95,7 +95,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         limit = folder.intent(options.launch).get("time_seconds", folder.job.resources.time_seconds)
         stop = Stop(limit, options.signal_seconds)
         stop.install_handlers()
-        if options.code:  # the notice of a gang in apptainer: see backends.slurm.container
+        if options.code:  # the notice of a gang in apptainer: see sites.container
             signal.signal(signal.SIGWINCH, stop.request)
         if options.task is not None:
             return work(folder, _given_position(folder, options), stop)

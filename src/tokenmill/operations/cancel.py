@@ -16,20 +16,22 @@ from tokenmill import storage
 from tokenmill.config import unknown
 from tokenmill.errors import JobError, StorageError, SubmissionError
 from tokenmill.executors.activity import activity_of
-from tokenmill.executors.backends.slurm.client import run_client, warn_once
-from tokenmill.executors.backends.slurm.queue_view import (
-    QueuedJob,
-    QueueView,
-    abandon,
-    controllers_of,
-    is_open,
-    submissions_of,
-)
+from tokenmill.executors.backends.capabilities import ReachesQueue
+from tokenmill.executors.backends.queues import queue_access
 from tokenmill.executors.launch import Executor, is_queued, launches_of
 from tokenmill.executors.leases import HEARTBEATS_PER_LEASE, is_running
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.record.files import is_job
 from tokenmill.executors.run_state import driver_of, find_shard, folders_of, is_on_this_machine
+from tokenmill.executors.submissions import (
+    QueueAnswer,
+    QueuedJob,
+    abandon,
+    controllers_of,
+    is_open,
+    submissions_of,
+    warn_once,
+)
 
 __all__ = ["cancel", "cancel_shard"]
 
@@ -79,7 +81,7 @@ def cancel(run_url: str, executor: Executor | None = None, job: str | None = Non
     ended = {name: folder for name, folder in folders.items() if folder.manifest() is None}
     replaced = _find_replaced(run_url, job)
     stopped = [*ended.values(), *replaced]
-    cancellation = _Cancellation(run_url, stopped, is_whole_run=job is None)
+    cancellation = _Cancellation(run_url, stopped, queue_access(executor), is_whole_run=job is None)
     try:
         for folder in stopped:
             storage.write_atomic(folder.at("cancelled.json"), storage.dump_json({"cancelled": time.time()}))
@@ -141,7 +143,10 @@ def _can_find(executor: Executor, folder: JobFolder, launch: str) -> bool:
 class _Cancellation:
     """Ends the SLURM jobs of some of a run's jobs; for the whole run also its controllers and its driver."""
 
-    def __init__(self, run_url: str, folders: Sequence[JobFolder], *, is_whole_run: bool) -> None:
+    def __init__(
+        self, run_url: str, folders: Sequence[JobFolder], access: ReachesQueue, *, is_whole_run: bool
+    ) -> None:
+        self._access = access
         self._run_url = run_url
         self._folders = folders
         self._is_whole_run = is_whole_run
@@ -176,11 +181,13 @@ class _Cancellation:
                 raise self._error(jobs, left)
             time.sleep(_QUEUE_POLL_SECONDS if queue.submissions else _POLL_SECONDS)
 
-    def _queue(self) -> QueueView:
+    def _queue(self) -> QueueAnswer:
         controllers = controllers_of(self._run_url) if self._is_whole_run else []
-        return QueueView(lambda: [*controllers, *submissions_of(self._folders)], timeout_seconds=None)
+        return self._access.view_queue(
+            lambda: [*controllers, *submissions_of(self._folders)], timeout_seconds=None
+        )
 
-    def _cancel_jobs(self, queue: QueueView) -> bool:
+    def _cancel_jobs(self, queue: QueueAnswer) -> bool:
         """Call scancel for the jobs that are new; returns whether there were any."""
         # those that wait come first, or the end of a segment would start the next
         jobs = sorted(_jobs_left(queue, with_waiting_controllers=True), key=lambda job: job.is_running)
@@ -188,12 +195,12 @@ class _Cancellation:
         for name, owner in owners.items():
             self._asked.add(name)
             try:
-                run_client(["scancel", f"--user={owner}", f"--name={name}"])
+                self._access.cancel_queued(name, owner)
             except SubmissionError as error:  # only the owner and SLURM's operators may
                 self._refusal = f"{error.what}: {error.got}"
         return bool(owners)
 
-    def _unseen(self, queue: QueueView) -> list[str]:
+    def _unseen(self, queue: QueueAnswer) -> list[str]:
         """Launches that send heartbeats from a queue that cannot be seen; silent ones are given up."""
         left = []
         for folder in self._folders:
@@ -229,7 +236,7 @@ class _Cancellation:
         )
 
 
-def _jobs_left(queue: QueueView, *, with_waiting_controllers: bool) -> list[QueuedJob]:
+def _jobs_left(queue: QueueAnswer, *, with_waiting_controllers: bool) -> list[QueuedJob]:
     """Jobs of the queue's submissions that SLURM is not ending already."""
     return [
         job

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from tokenmill.executors.backends.slurm.queue_view import QueueView
+from tokenmill.executors.submissions import QueueAnswer
 
 __all__ = ["ControllerStatus", "controller_label", "find_controller"]
 
@@ -23,7 +23,7 @@ class ControllerStatus:
     """The job that takes over if this one is killed; empty if none waits."""
 
 
-def find_controller(queue: QueueView) -> ControllerStatus | None:
+def find_controller(queue: QueueAnswer) -> ControllerStatus | None:
     """Return the controller of a run from its ``queue_of``; None if the run has never had one."""
     controllers = [each for each in queue.submissions.values() if each.is_controller]
     if not controllers:

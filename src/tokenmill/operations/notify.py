@@ -29,10 +29,10 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.slurm.site import Mail
 from tokenmill.executors.events import Event
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.secrets.declared import webhook_secrets
+from tokenmill.executors.sites.site import Mail
 from tokenmill.html.units import counted, duration, hours, moment, price, printable
 from tokenmill.object_store.retries import Backoff, read_retry_after
 from tokenmill.operations.alerts.log import event_line

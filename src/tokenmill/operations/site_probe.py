@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
-from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.sites.site import Site
 
 __all__ = ["site_text"]
 

@@ -14,11 +14,11 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
-from tokenmill.executors.backends.slurm.queue_view import QueueView
 from tokenmill.executors.leases import Observer
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.record.files import has_manifest
 from tokenmill.executors.run_state import JobStatus, driver_of, job_status, queue_of, read_run
+from tokenmill.executors.submissions import QueueAnswer
 from tokenmill.operations.cost import Usage, UsageTracker, prices_of
 from tokenmill.operations.goodput import AttemptHistory, TrainingView
 from tokenmill.telemetry import Counters
@@ -89,7 +89,7 @@ class Watcher:
         return self._clock() >= self._due
 
     def poll(
-        self, statuses: Sequence[JobStatus] | None = None, *, queue: QueueView | None = None
+        self, statuses: Sequence[JobStatus] | None = None, *, queue: QueueAnswer | None = None
     ) -> list[JobView]:
         """Views of all jobs in topological order; given ``statuses`` and ``queue`` are not read again.
 
@@ -144,7 +144,7 @@ class _JobWatch:
         self._observers: dict[str, Observer] = {}
         self._history = AttemptHistory(folder)
 
-    def status(self, *, driven: bool, queue: QueueView) -> JobStatus:
+    def status(self, *, driven: bool, queue: QueueAnswer) -> JobStatus:
         """State of the job; cached once it is complete."""
         if self._complete is not None and has_manifest(self._folder.url):
             return self._complete.status

@@ -21,10 +21,10 @@ from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.backends.mpi.executor import MpiExecutor
 from tokenmill.executors.backends.processes import ProcessesExecutor
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.job import Job, Piece, Recipe, Resources, Sharding
 from tokenmill.executors.launch import Executor
+from tokenmill.executors.sites.site import Site
 
 Whole = Callable[..., tuple[Piece, ...]]
 ROOM = "tokenmill.data.dedup.minhash"

@@ -20,12 +20,12 @@ from tokenmill.executors.backends.slurm.controller import (
     controller_script,
 )
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.control.controller import check_kind
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.events import read_events
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.run_state import recipe_status
+from tokenmill.executors.sites.site import Site
 
 SITE = "poll_seconds: 0.2\nsettle_seconds: 0.5\ncontroller_seconds: 3600\nvariables: {PYTHONPATH: %s}\n"
 

@@ -14,7 +14,6 @@ from tokenmill.errors import IdentityError, SubmissionError
 from tokenmill.executors.backends.slurm import client, controller
 from tokenmill.executors.backends.slurm.controller import controller_names
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.backends.slurm.supervisor import driver_watch
 from tokenmill.executors.backends.slurm.supervisor.driver_watch import LOST_SECONDS, DriverWatch
 from tokenmill.executors.control import driver_lock
@@ -23,6 +22,7 @@ from tokenmill.executors.control.outage import SCHEDULER_ALERT_SECONDS, Schedule
 from tokenmill.executors.events import read_events
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.run_state import folders_of
+from tokenmill.executors.sites.site import Site
 
 
 class Clock:

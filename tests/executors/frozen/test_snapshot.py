@@ -13,13 +13,13 @@ from types import ModuleType
 import pytest
 
 from tokenmill.errors import VersionError
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.events import read_events
 from tokenmill.executors.frozen import packages
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES
 from tokenmill.executors.frozen.loader import local_folder
 from tokenmill.executors.frozen.snapshot import Snapshot, code_lines, read_frozen, snapshot_path
 from tokenmill.executors.job import Job
+from tokenmill.executors.sites.site import Site
 
 MODULE = """
 from pathlib import Path

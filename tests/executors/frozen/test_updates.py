@@ -12,9 +12,7 @@ from pathlib import Path
 import pytest
 
 from tokenmill import recipes
-from tokenmill.executors.backends.slurm.container import Container
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.events import read_events
 from tokenmill.executors.frozen.archives import PACKAGE
@@ -22,6 +20,8 @@ from tokenmill.executors.frozen.snapshot import code_lines, read_frozen, snapsho
 from tokenmill.executors.frozen.updates import prepare_code, with_source_checks
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.run_state import read_run, recipe_status
+from tokenmill.executors.sites.container import Container
+from tokenmill.executors.sites.site import Site
 
 ENTRY = """
 import subprocess, sys

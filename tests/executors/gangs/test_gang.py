@@ -16,12 +16,12 @@ from tokenmill.errors import JobError
 from tokenmill.executors.attempt import TaskPosition, attempt_name
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.gangs.gang import close_predecessors
 from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.sites.site import Site
 
 
 def recipe_of(folder: Path, holds: Sequence[int], **resources: Any) -> Recipe:

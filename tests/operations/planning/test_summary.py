@@ -16,10 +16,10 @@ from tokenmill import recipes, storage
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.cli import app
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.frozen.snapshot import Snapshot, estimate_snapshot_bytes
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.sites.site import Site
 from tokenmill.executors.training_status import TrainingStatus
 from tokenmill.operations.goodput import Attempt, AttemptHistory
 from tokenmill.operations.planning.summary import PlanSummary

@@ -13,9 +13,9 @@ import tokenmill
 from tokenmill import moved
 from tokenmill.editing.schema_builder import SchemaBuilder
 from tokenmill.editing.schemas import Schema, build_case, refer_to, referred_name
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.job import Job
 from tokenmill.executors.planning.tracking import TrackingConfig
+from tokenmill.executors.sites.site import Site
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.new_tokens import NewTokensConfig

@@ -6,7 +6,8 @@ torchrun    on ranks that torchrun has started
 mpi/        as the ranks of an MPI world
 slurm/      as SLURM jobs
 
-capabilities has the protocols that a back end may follow beyond that interface.
+capabilities has the protocols that a back end may follow beyond that interface, and queues leads other code
+to a scheduler's queue.
 """
 
 __all__: list[str] = []

@@ -4,17 +4,17 @@ An executor has a capability if it has its attributes, without inheriting anythi
 ``Scheduler`` and ``ChoosesNodes``, and ``backends.gpus`` has ``SharesGpus``.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch
+from tokenmill.executors.submissions import STATUS_SECONDS, QueueAnswer, Submission
 
 if TYPE_CHECKING:
-    from tokenmill.executors.backends.slurm.queue_view import QueueView
-    from tokenmill.executors.backends.slurm.site import Site
     from tokenmill.executors.frozen.launches import LaunchCode
+    from tokenmill.executors.sites.site import Site
 
 __all__ = [
     "ChecksMachine",
@@ -72,7 +72,29 @@ class DescribesQueue(Protocol):
 class KeepsQueueView(Protocol):
     """An executor that keeps the scheduler's last answer, so that the driver's progress costs no query."""
 
-    last_queue: "QueueView"
+    last_queue: QueueAnswer
+
+
+@runtime_checkable
+class ReachesQueue(Protocol):
+    """An executor that finds and ends the recorded submissions of any driver; see ``backends.queues``."""
+
+    def view_queue(
+        self, submissions: Callable[[], Iterable[Submission]], timeout_seconds: float | None = STATUS_SECONDS
+    ) -> QueueAnswer:
+        """Return the queue's answer about some submissions; None: wait as long as for a submission."""
+
+    def share_query(self, answers: Sequence[QueueAnswer], unreadable: tuple[type[Exception], ...]) -> None:
+        """Let unread answers share one query; the errors ``unreadable`` of one do not reach the others."""
+
+    def cancel_queued(self, name: str, owner: str) -> None:
+        """Cancel the jobs of this name; raises SubmissionError if the scheduler refuses."""
+
+    def query_job_ids(self, scheduler_id: str) -> str:
+        """Return the raw job ids of a task, one on a line; nothing if it has left the queue."""
+
+    def list_nodes(self) -> Set[str]:
+        """Return the names of the cluster's nodes; none if they are not known."""
 
 
 @runtime_checkable

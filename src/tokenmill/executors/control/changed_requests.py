@@ -10,12 +10,12 @@ import shlex
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.executors.backends.slurm.queue_view import submission_of
 from tokenmill.executors.graph import Node
 from tokenmill.executors.launch import Executor, Launch, launches_of
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.record.files import is_job, is_run
 from tokenmill.executors.run_state import folders_of, read_run
+from tokenmill.executors.submissions import submission_of
 from tokenmill.object_store.sharing import user_name
 
 __all__ = ["withdraw_changed_requests"]

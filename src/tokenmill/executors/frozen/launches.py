@@ -1,10 +1,10 @@
 """The frozen code of the launches of a SLURM executor."""
 
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.changes import record_modules
 from tokenmill.executors.frozen.snapshot import FrozenCode, Snapshot, read_frozen, snapshot_path
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Launch
+from tokenmill.executors.sites.site import Site
 
 __all__ = ["LaunchCode"]
 

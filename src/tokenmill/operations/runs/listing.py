@@ -17,9 +17,10 @@ from typing import Any, TypeVar
 
 from tokenmill import storage
 from tokenmill.errors import MissingExtraError, TokenmillError
-from tokenmill.executors.backends.slurm.queue_view import QueueView, share_query
+from tokenmill.executors.backends.queues import queue_access
 from tokenmill.executors.record.files import locate_run_file
 from tokenmill.executors.run_state import driver_of, queue_of, read_run
+from tokenmill.executors.submissions import QueueAnswer
 from tokenmill.object_store.confinement import is_inside
 from tokenmill.object_store.run_names import MANIFEST_JSON, RUN_JSON
 from tokenmill.operations.cost import prices_of, total
@@ -197,7 +198,7 @@ class RunWatch:
             return [storage.written_at(url) for url in (locate_run_file(self.url), *self._manifests)]
         return storage.list_names(storage.join(self.url, "drivers")), time.monotonic() // _REMOTE_SECONDS
 
-    def _poll_jobs(self, queue: QueueView) -> None:
+    def _poll_jobs(self, queue: QueueAnswer) -> None:
         try:
             run = read_run(self.url)
             if self._watcher is None or run["created"] != self._summary.created:
@@ -214,7 +215,8 @@ def poll_all(watches: Sequence[RunWatch]) -> list[RunSummary]:
     settled = _map(RunWatch._is_settled, watches, [watch.url for watch in watches])
     others = [watch for watch, is_settled in zip(watches, settled, strict=True) if not is_settled]
     queues = {watch: queue_of(watch.url) for watch in others}
-    share_query([queue for watch, queue in queues.items() if storage.is_local(watch.url)], _UNREADABLE)
+    local = [queue for watch, queue in queues.items() if storage.is_local(watch.url)]
+    queue_access().share_query(local, _UNREADABLE)
     _map(lambda watch: watch._poll_jobs(queues[watch]), others, [watch.url for watch in others])
     return [watch._summary for watch in watches]
 
@@ -252,7 +254,7 @@ def _summarize_report(url: str, run: Mapping[str, Any], manifests: Sequence[str]
 
 
 def _summarize_views(
-    url: str, run: Mapping[str, Any], views: Sequence[JobView], queue: QueueView
+    url: str, run: Mapping[str, Any], views: Sequence[JobView], queue: QueueAnswer
 ) -> RunSummary:
     states = {view.status.name: view.status.state for view in views}
     state = state_of_run(url, states, driven=driver_of(url) is not None)

@@ -7,9 +7,9 @@ from typing import Any
 
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.queue_view import submission_of
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.launch import is_queued
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.submissions import submission_of
 from tokenmill.html import units
 from tokenmill.html.page import meter
 from tokenmill.operations.explain import explain

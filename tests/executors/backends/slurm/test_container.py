@@ -17,16 +17,16 @@ import yaml
 from tokenmill import config
 from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors import worker
-from tokenmill.executors.backends.slurm.container import Container
 from tokenmill.executors.backends.slurm.controller import Controller, controller_script
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import GangPart, Job, Recipe, Resources
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.run_state import folders_of
+from tokenmill.executors.sites.container import Container
+from tokenmill.executors.sites.site import Site
 
 PYXIS_FLAGS = re.compile(
     r"--container-(image=.+|mounts=/[^:,\s]+:/[^:,\s]+(:[^:,]+)?(,/[^:,\s]+:/[^:,\s]+(:[^:,]+)?)*|workdir=/.*"

@@ -13,12 +13,12 @@ from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors.backends.slurm import client as slurm_client
 from tokenmill.executors.backends.slurm import executor as slurm
 from tokenmill.executors.backends.slurm.script import ALLOWED, batch_script, chunks_of
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.control.preview import PREVIEW_TOKEN
 from tokenmill.executors.graph import identity_of
 from tokenmill.executors.job import GangPart, Job, Resources
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.leases import start_time
+from tokenmill.executors.sites.site import Site
 
 GOLDEN = Path(__file__).parent / "golden"
 SITE = Site(

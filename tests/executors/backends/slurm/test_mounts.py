@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.slurm.container import Container
 from tokenmill.executors.backends.slurm.mounts import MAX_MOUNTS, host_view, mounts_of
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Result
+from tokenmill.executors.sites.container import Container
+from tokenmill.executors.sites.site import Site
 
 APPTAINER = Container(runtime="apptainer", image="docker://python")
 PYXIS = Container(runtime="pyxis", image="python")

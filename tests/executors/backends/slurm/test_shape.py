@@ -9,9 +9,9 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.shape import with_shape
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.job import Resources
+from tokenmill.executors.sites.site import Site
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.parallel_config import ParallelConfig
 

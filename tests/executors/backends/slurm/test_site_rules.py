@@ -12,12 +12,12 @@ from tokenmill.executors.backends.slurm import executor as slurm
 from tokenmill.executors.backends.slurm import limits as slurm_limits
 from tokenmill.executors.backends.slurm.limits import bounded, fitted
 from tokenmill.executors.backends.slurm.script import batch_script, gpu_lines, part_flags
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.backends.slurm.states import ends_of, obstacle_of
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.failures import grow_resources
 from tokenmill.executors.job import GangPart, Job, Recipe, Resources, Sharding
 from tokenmill.executors.launch import Obstacle
+from tokenmill.executors.sites.site import Site
 from tokenmill.executors.worker import allocated_tasks
 from tokenmill.operations.site_probe import site_text
 

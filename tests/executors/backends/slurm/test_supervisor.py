@@ -13,14 +13,14 @@ from run_folders import attempts
 
 from tokenmill.errors import JobError
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.hostlist import expand_hostlist
 from tokenmill.executors.backends.slurm.queued import update_exclusions
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.backends.slurm.supervisor.allocation import check_nodes
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.events import read_events
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.nodes.exclusions import excluded_nodes, read_exclusions
+from tokenmill.executors.sites.hostlist import expand_hostlist
+from tokenmill.executors.sites.site import Site
 
 pytestmark = [pytest.mark.slurm, pytest.mark.usefixtures("real_slurm")]
 SITE = Site(name="lab", poll_seconds=0.2, settle_seconds=0.2, variables={"PYTHONPATH": str(SUPPORT)})

@@ -11,9 +11,9 @@ from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.errors import ConfigError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.slurm.script import exported, setup_lines
-from tokenmill.executors.backends.slurm.site import Site
-from tokenmill.executors.backends.slurm.user_settings import with_user_secrets, with_user_settings
 from tokenmill.executors.job import Recipe
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.sites.user_settings import with_user_secrets, with_user_settings
 
 SECRETS = {"HF_TOKEN": "hf_0123456789", "https_proxy": "http://me:pass%40word1@proxy:3128"}
 SITE = Site(name="s")

@@ -6,7 +6,6 @@ answers, and only then does a submission count as lost.
 """
 
 import contextlib
-import functools
 import io
 import logging
 import os
@@ -18,9 +17,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
 from tokenmill.errors import QueueFullError, SubmissionError
+from tokenmill.executors.submissions import warn_once
 from tokenmill.executors.worker import environment, variables
 
-__all__ = ["cancel_jobs", "check_programs", "run_client", "submit", "warn_once"]
+__all__ = ["cancel_jobs", "check_programs", "run_client", "submit"]
 
 PROGRAMS = ("sbatch", "squeue", "scancel", "scontrol")
 OWN_JOBS = ("squeue", "--me", "--all", "--noheader")
@@ -135,12 +135,6 @@ def _without_options(shell: Mapping[str, str]) -> dict[str, str]:
     return {
         name: value for name, value in shell.items() if name in _CONNECTION or not name.startswith(_OPTIONS)
     }
-
-
-@functools.cache
-def warn_once(text: str) -> None:
-    """Log a warning, unless this process has done so before."""
-    _log.warning("%s", text)
 
 
 def _parse_job_id(answer: str) -> str:

@@ -8,9 +8,9 @@ from typing import NamedTuple
 import tokenmill
 from tokenmill import storage
 from tokenmill.errors import SubmissionError
-from tokenmill.executors.backends.slurm.container import Container
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.sites.container import Container
+from tokenmill.executors.sites.site import Site
 
 __all__ = ["check_last_start", "image_error"]
 

@@ -14,7 +14,7 @@ from tokenmill import storage
 from tokenmill.child_python import python_command
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError, TokenmillError
-from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit, warn_once
+from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit
 from tokenmill.executors.backends.slurm.script import (
     NAME_PREFIX,
     Flags,
@@ -24,7 +24,6 @@ from tokenmill.executors.backends.slurm.script import (
     setup_lines,
     with_site,
 )
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.failures import error_class
@@ -33,6 +32,8 @@ from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch, launches_of
 from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.run_state import excused_jobs, folders_of
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.submissions import warn_once
 from tokenmill.object_store.sharing import user_name
 
 __all__ = ["cancel_controllers", "hand_over", "leave_gate", "with_standby"]

@@ -20,23 +20,12 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.activity import unseen_launches
 from tokenmill.executors.backends.slurm import controller, limits
-from tokenmill.executors.backends.slurm.client import (
-    cancel_jobs,
-    check_programs,
-    run_client,
-    submit,
-    warn_once,
-)
-from tokenmill.executors.backends.slurm.container import HostView, missing_image, other_form, write_wrapper
+from tokenmill.executors.backends.slurm.client import cancel_jobs, check_programs, run_client, submit
 from tokenmill.executors.backends.slurm.container_faults import check_last_start, image_error
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.mounts import host_view
-from tokenmill.executors.backends.slurm.queue_view import (
-    QueueView,
-    controllers_of,
-    jobs_command,
-    submission_of,
-)
+from tokenmill.executors.backends.slurm.queue_access import SlurmQueue
+from tokenmill.executors.backends.slurm.queue_view import QueueView, jobs_command
 from tokenmill.executors.backends.slurm.queued import controller_nodes, nodes_of_partitions, update_exclusions
 from tokenmill.executors.backends.slurm.script import (
     NAME_PREFIX,
@@ -47,7 +36,6 @@ from tokenmill.executors.backends.slurm.script import (
     parts_of,
 )
 from tokenmill.executors.backends.slurm.shape import count_needed_nodes, find_partitions, with_shape
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.backends.slurm.states import ends_of, obstacle_of, ran_out_of_memory
 from tokenmill.executors.backends.slurm.time_limits import describe_excess_time
 from tokenmill.executors.control.outage import SchedulerOutage
@@ -55,6 +43,14 @@ from tokenmill.executors.frozen.launches import LaunchCode
 from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import Launch, Obstacle, record_intent
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.sites.container import HostView, missing_image, other_form, write_wrapper
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.submissions import (
+    QueueAnswer,
+    controllers_of,
+    submission_of,
+    warn_once,
+)
 
 __all__ = ["NAME_PREFIX", "SlurmExecutor", "batch_script", "check_folder", "chunks_of", "job_name"]
 
@@ -63,7 +59,7 @@ _DEFAULT_ARRAY_SIZE = 1001
 _log = logging.getLogger("tokenmill.slurm")
 
 
-class SlurmExecutor:
+class SlurmExecutor(SlurmQueue):
     """Tasks as SLURM jobs.
 
     Args:
@@ -80,7 +76,7 @@ class SlurmExecutor:
         self.settle_seconds = site.settle_seconds
         self._cluster = ClusterFacts()
         self._deferred: set[str] = set()
-        self.last_queue = QueueView(list)
+        self.last_queue: QueueAnswer = QueueView(list)
         """The queue as of the last call of ``live``."""
         self._views: dict[tuple[str, str], HostView] = {}
         self.code = LaunchCode(site)

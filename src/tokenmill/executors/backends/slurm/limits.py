@@ -14,9 +14,9 @@ from dataclasses import dataclass, replace
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import read_config, run_client
 from tokenmill.executors.backends.slurm.script import MEMORY, flags_of, part_flags, parts_of
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.failures import memory_cap, time_cap
 from tokenmill.executors.job import GangPart, Resources
+from tokenmill.executors.sites.site import Site
 
 __all__ = ["MEGABYTE", "ClusterFacts", "Fields", "PartitionLimits", "count_gpus"]
 

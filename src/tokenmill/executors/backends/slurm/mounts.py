@@ -19,8 +19,6 @@ from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError
 from tokenmill.executors import secrets
-from tokenmill.executors.backends.slurm.container import Container, HostView
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.frozen.loader import IMAGE_OPTION
 from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.executors.frozen.versions import code_digest
@@ -30,6 +28,8 @@ from tokenmill.executors.inputs.listing import list_input, read_pin
 from tokenmill.executors.inputs.options import split_options
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.run_state import folders_of
+from tokenmill.executors.sites.container import Container, HostView
+from tokenmill.executors.sites.site import Site
 from tokenmill.executors.sources import Source
 
 __all__ = ["host_view", "mounts_of"]

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from tokenmill.environment import variable
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import run_client
-from tokenmill.executors.backends.slurm.hostlist import expand_hostlist
 from tokenmill.executors.nodes.exclusions import affordable
+from tokenmill.executors.sites.hostlist import expand_hostlist
 
 __all__ = ["PartitionNodes", "controller_nodes", "nodes_of_partitions", "update_exclusions"]
 

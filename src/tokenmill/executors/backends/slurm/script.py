@@ -18,17 +18,17 @@ from typing import Any
 
 from tokenmill.child_python import python_command
 from tokenmill.environment import NETWORK_INTERFACE
-from tokenmill.executors.backends.slurm.container import (
+from tokenmill.executors.frozen.snapshot import code_lines
+from tokenmill.executors.job import GangPart, Resources
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.sites.container import (
     HostView,
     container_lines,
     container_words,
     gpu_export,
     notice_signal,
 )
-from tokenmill.executors.backends.slurm.site import Site
-from tokenmill.executors.frozen.snapshot import code_lines
-from tokenmill.executors.job import GangPart, Resources
-from tokenmill.executors.launch import Launch
+from tokenmill.executors.sites.site import Site
 
 __all__ = [
     "NAME_PREFIX",

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.slurm.client import warn_once
 from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, Fields, count_gpus
 from tokenmill.executors.backends.slurm.script import MEMORY, part_flags, parts_of, sets_shape
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.job import Resources
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.submissions import warn_once
 
 __all__ = ["choose_tasks_per_node", "count_needed_nodes", "find_partitions", "with_shape"]
 

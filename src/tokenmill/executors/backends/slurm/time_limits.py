@@ -5,8 +5,8 @@ from collections.abc import Sequence
 
 from tokenmill.executors.backends.slurm.limits import ClusterFacts, allowed_seconds, fitted
 from tokenmill.executors.backends.slurm.shape import find_partitions
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.job import Job
+from tokenmill.executors.sites.site import Site
 
 __all__ = ["describe_excess_time"]
 

@@ -19,10 +19,10 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.child_python import python_command
 from tokenmill.environment import variable
-from tokenmill.executors.backends.slurm.queue_view import QueuedJob, controllers_of
 from tokenmill.executors.control.driver_lock import abandoned_lock, mark_substitute, newest_claim
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.run_state import driver_of, folders_of, queue_of, read_run
+from tokenmill.executors.submissions import QueuedJob, controllers_of
 
 __all__ = ["DriverWatch"]
 

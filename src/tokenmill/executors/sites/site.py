@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.slurm.container import Container, other_form
 from tokenmill.executors.planning.tracking import TrackingConfig
+from tokenmill.executors.sites.container import Container, other_form
 from tokenmill.values import build
 
 __all__ = ["Mail", "Site"]

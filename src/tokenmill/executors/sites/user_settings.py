@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from tokenmill.environment import set_defaults, user_variable
 from tokenmill.executors import secrets
-from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.sites.site import Site
 
 __all__ = ["with_user_secrets", "with_user_settings"]
 
