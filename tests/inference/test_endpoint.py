@@ -34,7 +34,7 @@ from served import (
 
 from tokenmill.config import build
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.inference.connections import _find_proxy
+from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.endpoint import (
     Clock,
     Endpoint,
@@ -45,6 +45,9 @@ from tokenmill.inference.endpoint import (
     TextScoreRequest,
 )
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.object_store.proxies import find_proxy
+from tokenmill.object_store.web_client import Access, WebClient
+from tokenmill.operations.alerts import webhook
 
 KEY = "sk-0123456789abcdef"
 
@@ -489,7 +492,7 @@ def test_a_proxy_of_the_environment_is_heeded(server: Server, monkeypatch: pytes
     score(connect(server, base_url="http://model.invalid:81/v1/"))
     assert server.targets == ["http://model.invalid:81/v1/completions"]
     monkeypatch.setenv("no_proxy", "model.invalid")
-    assert _find_proxy(urlsplit("http://model.invalid:81/v1")) is None
+    assert find_proxy(urlsplit("http://model.invalid:81/v1")) is None
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
@@ -497,7 +500,7 @@ def test_loopback_goes_to_no_proxy(server: Server, monkeypatch: pytest.MonkeyPat
     monkeypatch.setenv("http_proxy", server.url.removesuffix("/v1"))
     score(connect(server, base_url=server.url.replace("127.0.0.1", host)))
     assert server.targets == ["/v1/completions"]  # a proxy gets the whole URL
-    assert _find_proxy(urlsplit("http://[::1]:81/v1")) is None
+    assert ConnectionPool("http://[::1]:81/v1", "", 1)._route.proxy is None
 
 
 def certificate(folder: Path) -> str:
@@ -529,11 +532,13 @@ def test_certificates_are_checked(server: Server, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setenv("https_proxy", server.url.removesuffix("/v1"))
     with pytest.raises(ConfigError, match=r"certificate is not trusted\n(.*\n)*.*SSL_CERT_FILE"):
         score(connect(server, base_url="https://model.invalid/v1"))
+    with pytest.raises(InputError, match="certificate is not trusted"):
+        WebClient().read("https://model.invalid/a", Access(), "a download")
     monkeypatch.setenv("SSL_CERT_FILE", path)
     assert is_same(
         score(connect(server, base_url="https://model.invalid/v1")), oracle("the a", " ab", start=False)
     )
-    assert server.targets == ["CONNECT model.invalid:443"] * 2 + ["/v1/completions"]
+    assert server.targets == ["CONNECT model.invalid:443"] * 3 + ["/v1/completions"]
 
 
 def proxy_logins(headers: list[dict[str, str]]) -> list[str | None]:
@@ -563,10 +568,12 @@ def test_a_proxy_gets_the_login_that_urllib_sends(
     body = json.dumps({"prompt": "a", "max_tokens": 1, "temperature": 0}).encode()
     urllib.request.build_opener().open(f"{scheme}://model.invalid/v1/completions", body).close()
     score(connect(server, base_url=f"{scheme}://model.invalid/v1"))
-    of_urllib, own = proxy_logins(server.tunnel_headers if scheme == "https" else server.headers)
-    assert own == of_urllib == (login and f"Basic {base64.b64encode(login.encode()).decode()}")
+    url = f"{scheme}://model.invalid/v1/completions"
+    webhook.post(webhook.parse_url(url), body, 60)
+    of_urllib, own, of_webhook = proxy_logins(server.tunnel_headers if scheme == "https" else server.headers)
+    assert own == of_webhook == of_urllib == (login and f"Basic {base64.b64encode(login.encode()).decode()}")
     if scheme == "https":  # these headers went through the tunnel, to the server
-        assert proxy_logins(server.headers) == [None, None]
+        assert proxy_logins(server.headers) == [None] * 3
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])

@@ -1,7 +1,6 @@
-"""A malformed proxy is reported without its password; urllib refuses it before it connects."""
+"""A malformed proxy is reported without its password, before any connection is made."""
 
 import traceback
-import urllib.request
 
 import pytest
 
@@ -18,7 +17,6 @@ def url(web, monkeypatch):
     for name in ("no_proxy", "NO_PROXY"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("http_proxy", web.url.replace("http://", "http:/me:sesame@"))
-    monkeypatch.setattr(urllib.request, "_opener", None)  # urlopen keeps the proxies of its first call
     return web.url
 
 

@@ -65,8 +65,9 @@ _CONFIG_FIXES = {
 """HTTP errors caused by the config, with their fixes."""
 _TUNNEL_NEEDS_LOGIN = "Tunnel connection failed: 407"
 """``http.client`` gives the status of a refused CONNECT only in the text of an OSError."""
-_ADDRESS = re.compile(r"https?://([^][\s/@?#:]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(/[^\s?#]*)?")
+_ADDRESS = re.compile(r"https?://([^][\s/@?#:]+|\[[0-9a-fA-F:]+\])(:(?P<port>\d{1,5}))?(/[^\s?#]*)?")
 """A valid base_url; it has no query, and no password, which would appear in messages."""
+_MAX_PORT = 65535
 _BACKOFF = Backoff(first_seconds=0.5, max_seconds=60.0)
 MAX_STOPS = 4
 """Some servers reject more stop strings; ``generate`` applies all of them to the response."""
@@ -476,7 +477,8 @@ class _Echo:
 
 
 def _check(config: EndpointConfig) -> None:
-    if not config.base_url.isascii() or not _ADDRESS.fullmatch(config.base_url):
+    address = _ADDRESS.fullmatch(config.base_url)
+    if not config.base_url.isascii() or not address or int(address["port"] or 0) > _MAX_PORT:
         raise ConfigError(
             "invalid address of an endpoint",
             where="base_url",

@@ -1,11 +1,27 @@
-"""Errors for a malformed proxy in the environment. They never quote it, since any part may be a password."""
+"""The proxy that the environment names. Errors never quote it, since any part may be a password."""
 
-import contextlib
-from collections.abc import Iterator
+import base64
+import ipaddress
+import re
+from dataclasses import dataclass, field
+from urllib.parse import SplitResult, unquote, urlsplit
+from urllib.request import getproxies, proxy_bypass
 
 from tokenmill.errors import ConfigError
 
-__all__ = ["hiding_malformed_proxy", "proxy_error"]
+__all__ = ["proxy_error"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Proxy:
+    """A proxy that the environment names."""
+
+    host: str
+    port: int
+    uses_tls: bool
+    headers: dict[str, str] = field(repr=False)
+    """Proxy-Authorization, if its URL has a user and a password."""
+    secrets: tuple[str, ...] = field(repr=False)
 
 
 def proxy_error(scheme: str) -> ConfigError:
@@ -18,12 +34,43 @@ def proxy_error(scheme: str) -> ConfigError:
     )
 
 
-@contextlib.contextmanager
-def hiding_malformed_proxy(scheme: str) -> Iterator[None]:
-    """Replace urllib's error for a malformed proxy, which quotes the whole URL, by ``proxy_error``."""
+def is_this_machine(host: str) -> bool:
+    """Return whether a host name means the caller's machine, which a proxy would take for its own."""
     try:
-        yield
-    except ValueError as error:
-        if str(error).startswith("proxy URL"):
-            raise proxy_error(scheme) from None
-        raise
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return host.rstrip(".").rpartition(".")[2] == "localhost"
+    return address.is_loopback or address.is_unspecified
+
+
+def find_proxy(target: SplitResult) -> Proxy | None:
+    """Return the proxy for a URL; None if there is none, or if ``no_proxy`` names the host.
+
+    Raises:
+        ConfigError: the proxy's address is invalid.
+    """
+    url = getproxies().get(target.scheme, "")
+    if not url or proxy_bypass(target.netloc):
+        return None
+    start = re.match(r"([\w+]+:)?//", url)
+    uses_tls = url.lower().startswith("https://")
+    # The credentials are cut out first: urlsplit would end the host at a / or # in the password.
+    credentials, _, address = url[start.end() if start else 0 :].rpartition("@")
+    try:
+        parts = urlsplit(f"//{address}")
+        port = parts.port or (443 if uses_tls else 80)
+    except ValueError:
+        raise proxy_error(target.scheme) from None
+    lacks_slash = not start and url.lower().startswith(("http:/", "https:/"))
+    if lacks_slash or not parts.hostname:
+        raise proxy_error(target.scheme)
+    user, _, password = credentials.partition(":")
+    token = base64.b64encode(f"{unquote(user)}:{unquote(password)}".encode()).decode()
+    has_login = bool(user and password)
+    return Proxy(
+        host=parts.hostname,
+        port=port,
+        uses_tls=uses_tls,
+        headers={"Proxy-Authorization": f"Basic {token}"} if has_login else {},
+        secrets=(password, unquote(password), token) if has_login else (),
+    )

@@ -4,13 +4,11 @@ Sources: RFC 9110, 15.4 (redirects); status.commoncrawl.org (at most one retry a
 answer with 4xx, S3's with 503).
 """
 
-import functools
 import http.client
 import logging
 import ssl
 import threading
 import time
-import urllib.request
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -19,11 +17,10 @@ from urllib.parse import quote, urldefrag, urljoin, urlsplit
 
 import fsspec
 
-import tokenmill
 from tokenmill.errors import ConfigError, InputError, NetworkError
 from tokenmill.object_store.pause import ACTIVE_PAUSES
-from tokenmill.object_store.proxies import hiding_malformed_proxy
 from tokenmill.object_store.retries import Backoff, parse_http_date, read_retry_after
+from tokenmill.object_store.transport import HttpRoute
 
 __all__ = ["BROKEN", "Access", "Refusal", "Retries", "WebClient", "seconds_of"]
 
@@ -169,7 +166,7 @@ class WebClient:
     def _follow(
         self, address: str, access: Access, headers: Mapping[str, str], retries: "Retries"
     ) -> http.client.HTTPResponse:
-        """Follow redirects to the last response; urllib's own handler would send credentials to any host."""
+        """Follow redirects to the last response; each address gets only its own credentials."""
         for _ in range(_MAX_REDIRECTS):
             retries.last_address = address
             response = self._ask(address, access, headers)
@@ -191,24 +188,15 @@ class WebClient:
         return self._send(address, headers)
 
     def _send(self, address: str, headers: Mapping[str, str]) -> http.client.HTTPResponse:
-        parts = urlsplit(address)
-        if parts.scheme not in ("http", "https") or not parts.hostname or parts.username:
-            raise http.client.InvalidURL("expected https://HOST/PATH, without a user or password")
-        opener = urllib.request.OpenerDirector()
-        opener.add_handler(urllib.request.ProxyHandler())
-        opener.add_handler(urllib.request.HTTPHandler())
-        if parts.scheme == "https":
-            opener.add_handler(urllib.request.HTTPSHandler(context=_tls()))
-        request = urllib.request.Request(  # noqa: S310 - the scheme was checked
-            quote(urldefrag(address).url, safe=_URL_SIGNS),
-            headers={"User-Agent": f"tokenmill/{tokenmill.__version__}", **headers},
-        )
+        url = quote(urldefrag(address).url, safe=_URL_SIGNS)
+        route = HttpRoute(url)
+        host = urlsplit(address).netloc
         for shared in ACTIVE_PAUSES:
-            shared.keep(parts.netloc, self.sleep)
+            shared.keep(host, self.sleep)
         self.count("get")
-        with hiding_malformed_proxy(parts.scheme):
-            response: http.client.HTTPResponse = opener.open(request, timeout=_TIMEOUT_SECONDS)
-        self._answering.add(parts.netloc)
+        response = route.send(headers, _TIMEOUT_SECONDS)
+        response.url = url
+        self._answering.add(host)
         return response
 
 
@@ -294,15 +282,10 @@ def _raise_if_lasting(error: Exception, url: str) -> None:
     """Raise ``InputError`` for errors of a connection that no retry would change."""
     if isinstance(error, http.client.InvalidURL):
         raise InputError("not a valid address", where=url, got=str(error), fix="check it") from error
-    if isinstance(reason := getattr(error, "reason", None), ssl.SSLCertVerificationError):
+    if isinstance(error, ssl.SSLCertVerificationError):
         raise InputError(
             "the server's certificate is not trusted",
             where=url,
-            got=str(reason),
+            got=str(error),
             fix="export SSL_CERT_FILE=FILE, with the certificates of your site",
         ) from error
-
-
-@functools.cache
-def _tls() -> ssl.SSLContext:
-    return ssl.create_default_context()

@@ -20,7 +20,6 @@ import smtplib
 import socket
 import subprocess
 import time
-import urllib.error
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from email.message import EmailMessage
@@ -36,7 +35,7 @@ from tokenmill.executors.sites.site import Mail
 from tokenmill.html.units import counted, duration, hours, moment, price, printable
 from tokenmill.object_store.retries import Backoff, read_retry_after
 from tokenmill.operations.alerts.log import event_line
-from tokenmill.operations.alerts.webhook import RejectionError, UnconfirmedError, parse_url, post
+from tokenmill.operations.alerts.webhook import BusyError, RejectionError, UnconfirmedError, parse_url, post
 
 __all__ = ["Alert", "Channel", "Failure", "Message", "Notice", "channels", "send_all", "send_one"]
 
@@ -246,9 +245,7 @@ def send_one(channel: Channel, sent: Message, redactor: Redactor, *, retries: bo
             break
         except _TRANSIENT as caught:
             error = f"{type(caught).__name__}: {caught}" + (f" ({max_tries} tries)" if retries else "")
-            asked_seconds = (
-                read_retry_after(caught.headers) if isinstance(caught, urllib.error.HTTPError) else 0.0
-            )
+            asked_seconds = read_retry_after(caught.headers) if isinstance(caught, BusyError) else 0.0
         except Exception as caught:
             error = f"{type(caught).__name__}: {caught}"
             is_refusal = True  # it would recur, and must not hold up other messages

@@ -10,8 +10,6 @@ import threading
 import time
 from collections import deque
 from dataclasses import dataclass
-from http.client import HTTPException
-from urllib.request import ProxyHandler, build_opener
 
 from tokenmill import storage
 from tokenmill.child_python import python_command
@@ -19,6 +17,7 @@ from tokenmill.errors import EndpointError
 from tokenmill.executors.backends.gpus import were_gpus_given
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.object_store.transport import probe_status
 
 __all__ = ["ADDRESS_NAME", "ServeConfig", "is_healthy", "run"]
 
@@ -61,11 +60,7 @@ def run(config: ServeConfig, task: Task) -> None:
 
 def is_healthy(url: str) -> bool:
     """Whether the server passes its health check."""
-    try:
-        with build_opener(ProxyHandler({})).open(f"{url}/health", timeout=_PROBE_SECONDS):
-            return True
-    except (OSError, HTTPException):
-        return False
+    return probe_status(f"{url}/health", _PROBE_SECONDS) == 200
 
 
 class _Server:

@@ -9,14 +9,12 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from http.client import HTTPException
 from typing import BinaryIO
-from urllib.error import HTTPError
-from urllib.request import ProxyHandler, build_opener
 
 from tokenmill import system
 from tokenmill.errors import EndpointError
 from tokenmill.executors.secrets import Redactor
+from tokenmill.object_store.transport import probe_status
 
 __all__ = ["ServerConfig"]
 
@@ -35,6 +33,7 @@ exit $code
 """Wrapper that stops the server when the task's pipe closes, so even if the task is killed."""
 _GRACE_SECONDS = 20
 _POLL_SECONDS = 0.2
+_PROBE_SECONDS = 10.0
 _TAIL_BYTES = 2000
 
 
@@ -159,21 +158,10 @@ def _free_port() -> int:
 
 def is_open(base_url: str) -> bool:
     """Return whether a server lists its models to a client without a key."""
-    return _request_status(f"{base_url}/models") == 200
+    return probe_status(f"{base_url}/models", _PROBE_SECONDS) == 200
 
 
 def _is_ready(url: str) -> bool:
     """Whether a server responds, even if only to demand a key."""
-    status = _request_status(url)
+    status = probe_status(url, _PROBE_SECONDS)
     return status is not None and status < 500
-
-
-def _request_status(url: str) -> int | None:
-    try:
-        with build_opener(ProxyHandler({})).open(url, timeout=10) as response:
-            return int(response.status)
-    except HTTPError as error:
-        error.close()
-        return error.code
-    except (OSError, HTTPException):
-        return None

@@ -1,16 +1,15 @@
 """One POST to a webhook, which counts as delivered only if a request with the message got a status of 2xx.
 
-urllib would answer a redirect with a GET without the message, so redirects are followed here.
+After a redirect the message is posted again, where a browser would send a GET without it.
 """
 
 import base64
 import string
-import urllib.error
-import urllib.request
+from http.client import HTTPResponse
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urljoin, urlsplit
 
 from tokenmill.errors import ConfigError
-from tokenmill.object_store.proxies import hiding_malformed_proxy
+from tokenmill.object_store.transport import HttpRoute
 
 __all__: list[str] = []
 
@@ -26,13 +25,16 @@ class RejectionError(Exception):
     """Permanent rejection of a message, which is not retried at once."""
 
 
+class BusyError(OSError):
+    """An answer after which another try may succeed; its ``headers`` may say when."""
+
+    def __init__(self, answer: HTTPResponse) -> None:
+        super().__init__(f"HTTP Error {answer.status}: {answer.reason}")
+        self.headers = answer.headers
+
+
 class UnconfirmedError(RejectionError):
     """The answer leaves open whether the message has arrived."""
-
-
-class _NoRedirects(urllib.request.HTTPRedirectHandler):
-    def redirect_request(self, *arguments: object, **options: object) -> None:
-        return None
 
 
 def parse_url(url: str) -> SplitResult:
@@ -72,40 +74,38 @@ def post(url: SplitResult, body: bytes, timeout_seconds: float) -> None:
         RejectionError: the server does not take the message, or redirects to where it may not be sent.
         OSError, HTTPException: another try may succeed.
     """
-    headers = {"Content-Type": "application/json; charset=utf-8", "User-Agent": "tokenmill"}
+    headers = {"Content-Type": "application/json; charset=utf-8"}
     if url.username is not None:
         credentials = unquote_to_bytes(f"{url.username}:{url.password or ''}")
         headers["Authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
-    opener = urllib.request.build_opener(_NoRedirects)
     for _ in range(_MAX_REDIRECTS + 1):
         url = url._replace(netloc=url.netloc.rpartition("@")[2])
-        request = urllib.request.Request(url.geturl(), body, headers)  # noqa: S310 - parse_url checks the scheme
         try:
-            with hiding_malformed_proxy(url.scheme), opener.open(request, timeout=timeout_seconds):
-                return
+            route = HttpRoute(url.geturl())
         except ConfigError as error:
             raise RejectionError(f"{error.what}; {error.fix}") from error
-        except urllib.error.HTTPError as error:
-            error.close()
-            if error.code >= 500 or error.code in _RETRY_STATUS:
-                raise
-            url = _follow(url, error)
+        with route.send(headers, timeout_seconds, body) as answer:
+            if 200 <= answer.status < 300:
+                return
+            if answer.status >= 500 or answer.status in _RETRY_STATUS:
+                raise BusyError(answer)
+            url = _follow(url, answer)
     raise RejectionError(f"it redirects more than {_MAX_REDIRECTS} times")
 
 
-def _follow(url: SplitResult, answer: urllib.error.HTTPError) -> SplitResult:
+def _follow(url: SplitResult, answer: HTTPResponse) -> SplitResult:
     """Return the URL to which an answer sends the message on, or raise ``RejectionError``."""
     location = answer.headers.get("Location")
-    if answer.code not in (*_MOVED_STATUS, *_AMBIGUOUS_STATUS) or not location:
-        raise RejectionError(f"it answers {answer.code} {answer.reason}")
+    if answer.status not in (*_MOVED_STATUS, *_AMBIGUOUS_STATUS) or not location:
+        raise RejectionError(f"it answers {answer.status} {answer.reason}")
     try:
         # http.client has decoded the header's bytes as Latin-1.
         new = parse_url(urljoin(url.geturl(), quote(location, safe=string.punctuation, encoding="latin-1")))
     except ValueError:
-        raise RejectionError(f"it answers {answer.code} with an invalid address") from None
+        raise RejectionError(f"it answers {answer.status} with an invalid address") from None
     # The new path is as secret as the old one.
-    redirect = f"it answers {answer.code} and redirects to {new.scheme}://{new.netloc.rpartition('@')[2]}/…"
-    if answer.code in _AMBIGUOUS_STATUS and new.path.rstrip("/") != url.path.rstrip("/"):
+    redirect = f"it answers {answer.status} and redirects to {new.scheme}://{new.netloc.rpartition('@')[2]}/…"
+    if answer.status in _AMBIGUOUS_STATUS and new.path.rstrip("/") != url.path.rstrip("/"):
         raise UnconfirmedError(f"{redirect}, which does not confirm the message; it may be a login page")
     is_same_server = (new.scheme, new.port) == (url.scheme, url.port)
     is_upgrade = (url.scheme, new.scheme) == ("http", "https")
