@@ -11,6 +11,8 @@ import functools
 import importlib
 import inspect
 import shlex
+import sys
+import traceback
 import types
 import typing
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -26,6 +28,8 @@ from tokenmill.values import Place, import_site, line_of, near_module, nearest
 __all__ = ["Interface", "add_kind", "blaming", "check_fields", "import_custom", "name_of", "source_of"]
 
 _PATH = "PYTHONPATH"
+_CALLERS = frozenset({"tokenmill", "torch", *sys.stdlib_module_names})
+"""Packages whose frames come before those of a user's code."""
 _PLAIN = (str, int, float, bool, type(None), Any, list, dict)
 _CONTAINERS = (list, tuple, dict, Sequence, Mapping, typing.Union, types.UnionType)
 
@@ -95,15 +99,33 @@ def blaming(custom: object, during: str, kind: type[TokenmillError] = TokenmillE
     except (TokenmillError, MemoryError):
         raise
     except Exception as error:
-        if type(error).__name__ == "OutOfMemoryError":  # torch's; the driver recognises it by its name
+        if type(error).__name__ == "OutOfMemoryError":  # torch's; like MemoryError, no fault of that line
             raise
-        locate = import_site if isinstance(error, ImportError) else line_of
-        line = locate(error, (custom if isinstance(custom, type) else type(custom)).__module__)
-        raise kind(
-            f"{name_of(custom)} raised {type(error).__name__}",
-            where=", ".join(filter(None, [line, during])),
-            got=str(error) or repr(error),
-        ) from error
+        raise blame(error, name_of(custom), during, kind) from error
+
+
+def blame(
+    error: Exception, name: str, during: str, kind: type[TokenmillError] = TokenmillError
+) -> TokenmillError:
+    """Return the error of ``blaming`` for the code with a dotted name, for loops that are too hot for it."""
+    return kind(
+        f"{name} raised {type(error).__name__}",
+        where=", ".join(filter(None, [find_user_line(error, name), during])),
+        got=str(error) or repr(error),
+    )
+
+
+def find_user_line(error: Exception, name: str) -> str:
+    """Return file and line at which the code with a dotted name has failed; empty if its call has.
+
+    It is the innermost line in that name's package, and so not one of a library that the code has called.
+    """
+    if not line_of(error, name):  # the package has imported or inherited the code from another one
+        modules = [
+            str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)
+        ]
+        name = next((each for each in modules if each.partition(".")[0] not in _CALLERS), name)
+    return import_site(error, name) if isinstance(error, ImportError) else line_of(error, name)
 
 
 def import_custom(name: str, what: str, where: str, *, is_block: bool = True) -> Any:
@@ -137,10 +159,9 @@ def import_custom(name: str, what: str, where: str, *, is_block: bool = True) ->
             fix=install_hint(str(error.name).partition(".")[0]),
         ) from error
     except Exception as error:
-        locate = import_site if isinstance(error, ImportError) else line_of
         raise ConfigError(
             f"{module_name} cannot be imported",
-            where=", ".join(filter(None, [where, locate(error, module_name)])),
+            where=", ".join(filter(None, [where, find_user_line(error, module_name)])),
             got=f"{type(error).__name__}: {error}",
         ) from error
     value = getattr(module, attribute, None)

@@ -14,7 +14,6 @@ import json
 import math
 import numbers
 import random
-import traceback
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field, replace
@@ -22,6 +21,7 @@ from typing import Any, NamedTuple
 
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.reinforcement.environments import CallTimeoutError, EnvironmentConfig, call_within
+from tokenmill.custom import find_user_line
 from tokenmill.errors import FormatError, InputError, TrainingError
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.tokens.chat.messages import Chat, Message, ToolCall
@@ -302,10 +302,10 @@ class _State:
                 fix=f"--set jobs.JOB.config.environment.timeout_seconds={10 * seconds:g}",
             ) from error
         except Exception as error:
-            frame = traceback.extract_tb(error.__traceback__)[-1]
+            line = find_user_line(error, name) or "its call"
             raise TrainingError(
                 f"the environment {name} raised {type(error).__name__} in {what}",
-                where=f"{frame.filename} line {frame.lineno}, prompt {self._row['prompt']!r:.80}",
+                where=f"{line}, prompt {self._row['prompt']!r:.80}",
                 got=str(error),
                 fix="fix it and run the same command again; the training resumes",
             ) from error

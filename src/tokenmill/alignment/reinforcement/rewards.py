@@ -7,7 +7,6 @@ import json
 import math
 import numbers
 import re
-import traceback
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -26,7 +25,7 @@ from tokenmill.alignment.reinforcement.episodes import Episode, episodes_of, row
 from tokenmill.alignment.reinforcement.judge import RUBRIC, ratings
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.weights import Role
-from tokenmill.custom import import_custom
+from tokenmill.custom import find_user_line, import_custom
 from tokenmill.errors import ConfigError, InputError, TrainingError
 from tokenmill.evaluation.grading.answers import TIMEOUT, check_judge, judge
 from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
@@ -163,10 +162,9 @@ class FunctionReward:
         try:
             found = import_custom(self.function, "function", "function")(**arguments)
         except Exception as error:
-            frames = traceback.extract_tb(error.__traceback__)[1:]  # the first is ours
             raise TrainingError(
                 f"the reward {self.function} raised {type(error).__name__}",
-                where=f"{frames[0].filename} line {frames[0].lineno}" if frames else "its call",
+                where=find_user_line(error, self.function) or "its call",
                 expected=f"a function that takes {', '.join(sorted(arguments))}, or **columns for the rest",
                 got=str(error),
                 fix="fix it and run the same command again; the training resumes",

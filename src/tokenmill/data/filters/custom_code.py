@@ -1,10 +1,10 @@
 """Calls the custom functions and classes that judge documents, and explains their errors."""
 
 import inspect
-import traceback
 from collections.abc import Callable
 from typing import Any
 
+from tokenmill.custom import blame
 from tokenmill.data.document import Document
 from tokenmill.data.filters.regex import check_reason
 from tokenmill.errors import ConfigError, TokenmillError
@@ -58,10 +58,4 @@ def call_judge(judge: Callable[[Document], Any], name: str, document: Document) 
 
 def locate(error: Exception, name: str, document: Document | None) -> TokenmillError:
     """Wrap an exception from custom code in an error that names the code, its line and the document."""
-    frames = traceback.extract_tb(error.__traceback__)[1:]  # the first is ours
-    own = [frame for frame in frames if frame.filename == frames[0].filename]
-    locations = [f"{own[-1].filename} line {own[-1].lineno}"] if own else []
-    locations += [f"document {document.id}"] if document is not None else []
-    return TokenmillError(
-        f"{name} raised {type(error).__name__}", where=", ".join(locations), got=str(error) or repr(error)
-    )
+    return blame(error, name, "" if document is None else f"document {document.id}")
