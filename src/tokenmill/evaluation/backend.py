@@ -30,12 +30,11 @@ from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN
 from tokenmill.training.gang import connect
 
-__all__ = ["CHARACTERS_PER_TOKEN", "EvaluationRanks", "ModelBackend", "Question", "T", "open_backend"]
+__all__ = ["EvaluationRanks", "ModelBackend", "Question", "T", "open_backend"]
 
-CHARACTERS_PER_TOKEN = 4
-"""Typical of English; it serves only the ETA."""
 Question = Item | Problem | HeldoutText
 T = TypeVar("T")
 _GANG_TIMEOUT_SECONDS = 1800.0
@@ -108,11 +107,11 @@ class ModelBackend:
     def estimate_size(self, question: Question) -> int:
         """Return the work for a question in characters, without the few-shot prefix that many share."""
         if isinstance(question, HeldoutText):
-            return CHARACTERS_PER_TOKEN * len(question.ids)
+            return BYTES_PER_TOKEN * len(question.ids)
         if isinstance(question, Item):
             return len(question.query) + sum(map(len, question.choices))
         num_tokens = self.writing.num_samples * (self.writing.max_new_tokens or question.max_new_tokens)
-        return len(question.query) + CHARACTERS_PER_TOKEN * num_tokens
+        return len(question.query) + BYTES_PER_TOKEN * num_tokens
 
     @property
     def tokenizer_info(self) -> dict[str, Any]:

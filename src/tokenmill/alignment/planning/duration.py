@@ -5,8 +5,9 @@ from tokenmill.alignment.configs import ModelOptions, OfflineConfig, TuningConfi
 from tokenmill.alignment.planning.memory import Setup
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.planning.estimate import Duration, EstimateRequest, InputOrigin
+from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN
 from tokenmill.training.planning.size_choice import typical_flops
-from tokenmill.training.planning.text_size import BYTES_PER_TOKEN, estimate_file_tokens
+from tokenmill.training.planning.text_size import estimate_file_tokens
 
 __all__ = ["estimate_duration"]
 

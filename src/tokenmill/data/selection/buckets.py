@@ -36,6 +36,7 @@ from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN
 
 __all__ = [
     "BUCKET_KEY",
@@ -50,7 +51,6 @@ __all__ = [
 VERSION = 2
 BUCKET_KEY = "quality_bucket"
 _MAX_GROUPS, _MAX_KEYS_SHOWN, _BATCH = 1000, 20, 50_000
-_BYTES_PER_TOKEN = 4
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,7 +136,7 @@ def run_histograms(config: ScoreHistogramsConfig, task: Task) -> None:
 
 def _with_tokens(documents: Iterator[Document], task: Task) -> Iterator[tuple[Document, int]]:
     if not task.shard.inputs.get("tokenizer"):
-        yield from ((each, each.num_bytes // _BYTES_PER_TOKEN + 1) for each in documents)
+        yield from ((each, each.num_bytes // BYTES_PER_TOKEN + 1) for each in documents)
         return
     config = TokenizeConfig(heldout_share=0)
     tokenizer = load_tokenizer(task, "tokenizer", config.end_token)

@@ -13,7 +13,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import FormatError
-from tokenmill.evaluation.backend import CHARACTERS_PER_TOKEN, ModelBackend, open_backend
+from tokenmill.evaluation.backend import ModelBackend, open_backend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
 from tokenmill.evaluation.evaluator import evaluate_resumably, make_header, make_task_manager, update_counters
 from tokenmill.evaluation.generation import local_generator
@@ -43,6 +43,7 @@ from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.prompts import prompt_ids, templated_ids, text_ids
 from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN
 
 __all__ = ["HarnessAnswerer", "answer_shard"]
 
@@ -85,7 +86,7 @@ class _Backend(ModelBackend):
         requests = question.requests
         contexts = {request["text"] for request in requests}
         num_tokens = sum(each["options"]["max_new_tokens"] for each in requests if each["type"] == GENERATE)
-        return sum(map(len, contexts)) + CHARACTERS_PER_TOKEN * int(num_tokens)
+        return sum(map(len, contexts)) + BYTES_PER_TOKEN * int(num_tokens)
 
     def ask(self, questions: Sequence[Any]) -> Iterator[Record]:
         assert self.engine is not None

@@ -39,6 +39,7 @@ from tokenmill.evaluation.harness.verdicts import bare_model, score_answers
 from tokenmill.installer import install_hint
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN
 
 __all__ = ["request_of", "write_requests"]
 
@@ -46,7 +47,6 @@ _log = logging.getLogger("tokenmill.harness")
 _SAMPLING = ("temperature", "top_k", "top_p")
 _DOWNLOADS_METRIC = re.compile(r"^\s*(import|from) evaluate\b", re.MULTILINE)
 _NETWORK_LIBRARIES = ("datasets", "huggingface_hub", "requests", "httpx", "httpx2")
-_CHARACTERS_PER_TOKEN = 4
 _DECODE_COST = 4
 """Prompt tokens that cost as much as one generated token."""
 
@@ -296,7 +296,7 @@ def _cost(requests: Sequence[Mapping[str, Any]]) -> int:
     characters += sum(len(one.get("continuation", "")) for one in requests)
     options = [(one["options"], one["repeats"]) for one in requests if one["type"] == GENERATE]
     generated = sum(each["max_new_tokens"] * each["num_samples"] * repeats for each, repeats in options)
-    return int(characters // _CHARACTERS_PER_TOKEN + _DECODE_COST * generated)
+    return int(characters // BYTES_PER_TOKEN + _DECODE_COST * generated)
 
 
 def request_of(instance: Any) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from tokenmill.executors.planning.estimate import Duration, JobEstimate
 from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.record.files import is_job
 from tokenmill.operations.goodput import AttemptHistory
+from tokenmill.operations.planning.critical_path import longest_chain_seconds
 
 __all__ = ["JobNeeds", "Machine", "estimate_needs", "find_machine", "wall_seconds"]
 
@@ -173,14 +174,11 @@ def _from_budget(recipe: Recipe, needs: Mapping[str, JobNeeds]) -> dict[str, Job
 
 def wall_seconds(needs: Mapping[str, JobNeeds], machine: Machine | None, num_slots: float) -> float:
     """Return the time of the longest chain of jobs, or more if they have to take turns in ``num_slots``."""
-    ends: dict[str, float] = {}
     busy_seconds = 0.0
-    for name, each in needs.items():
-        ends[name] = each.seconds + max(
-            (ends.get(parent, 0.0) for parent in each.preview.parents), default=0.0
-        )
+    for each in needs.values():
         share = each.preview.tasks / num_slots
         if machine is not None:
             share = max(share, each.num_threads / machine.num_cores, each.num_gpus / max(1, machine.num_gpus))
         busy_seconds += min(1.0, share) * each.seconds
-    return max([busy_seconds, *ends.values()])
+    jobs = [(name, each.preview.parents, each.seconds) for name, each in needs.items()]
+    return max(busy_seconds, longest_chain_seconds(jobs))

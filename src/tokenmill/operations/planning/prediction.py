@@ -16,6 +16,7 @@ from tokenmill.executors.planning.sizes import expected_shards, measured_input
 from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.quota.intermediates import releases, with_release
 from tokenmill.html import units
+from tokenmill.operations.planning.critical_path import longest_chain_seconds
 from tokenmill.operations.planning.pilot import Measurement
 
 __all__ = [
@@ -272,10 +273,12 @@ def _min_distinct(repeated: float, scale: float) -> float:
 
 
 def _wall_seconds(nodes: Mapping[str, Node], jobs: Mapping[str, JobPrediction]) -> Range:
-    ends: dict[str, Range] = {}
-    for name, job in jobs.items():
-        ends[name] = _total([_maximum([ends[parent] for parent in nodes[name].parents]), job.wall_seconds])
-    return _maximum(list(ends.values()))
+    def chain(end: int) -> float:
+        return longest_chain_seconds(
+            (name, nodes[name].parents, job.wall_seconds[end]) for name, job in jobs.items()
+        )
+
+    return Range(*map(chain, range(3)))
 
 
 def _maximum(ranges: Sequence[Range]) -> Range:

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from tokenmill.html.units import counted, rough_duration
+from tokenmill.operations.planning.critical_path import longest_chain_seconds
 from tokenmill.operations.watch import JobView
 
 __all__ = ["RunEta", "done_share", "estimate_run"]
@@ -44,7 +45,7 @@ def estimate_run(views: Sequence[JobView]) -> RunEta:
     A running job counts with its own estimate, and a later one with its part of the run's time budget, if
     there is one. Jobs that will not continue, and those that wait for them, are left out.
     """
-    ends: dict[str, float] = {}
+    jobs = []
     halted: set[str] = set()
     unknown = []
     for view in views:
@@ -58,9 +59,8 @@ def estimate_run(views: Sequence[JobView]) -> RunEta:
         seconds = view.planned_seconds if view.left_seconds is None else view.left_seconds
         if seconds is None:
             unknown.append(status.name)
-        start = max((ends.get(parent, 0.0) for parent in view.parents), default=0.0)
-        ends[status.name] = start + (seconds or 0.0)
-    return RunEta(max(ends.values(), default=0.0) or None, tuple(unknown))
+        jobs.append((status.name, view.parents, seconds or 0.0))
+    return RunEta(longest_chain_seconds(jobs) or None, tuple(unknown))
 
 
 def done_share(view: JobView) -> float:

@@ -28,6 +28,7 @@ from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.split import StageSizes, split_budget
 from tokenmill.recipes.budget.text import Reading, TextAmount, amount_of, reading_of, rounded
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
+from tokenmill.tokens.usual_sizes import COMPRESSED_BYTES_PER_TOKEN
 
 __all__ = ["apply_budget"]
 
@@ -45,8 +46,6 @@ _PREFERENCES = "preferences"
 _ITEMS = "items"
 _ENOUGH_TEXT = TextAmount(num_bytes=1e14, num_tokens=3.5e13, cpu_seconds=5e7)
 """The text that is assumed where inputs need not exist: more than any budget reads."""
-_STORED_BYTES_PER_TOKEN = 1.5
-"""Compressed documents, for the estimate of the first job's output."""
 _DOCUMENT_TOKENS = 2500
 _ITEM_TOKENS = 150
 """Typical lengths of a held-out document and of a benchmark item, which turn tokens into counts."""
@@ -223,7 +222,7 @@ def _reading_job(draft: RecipeDraft, name: str, reading: Reading, text: TextAmou
             "over": key,
             "seconds_per_gb": rounded(1e9 * text.cpu_seconds * per_byte),
             "memory_bytes": _GB,
-            "outputs": {"documents": rounded(_STORED_BYTES_PER_TOKEN * text.num_tokens * per_byte)},
+            "outputs": {"documents": rounded(COMPRESSED_BYTES_PER_TOKEN * text.num_tokens * per_byte)},
         }
     }
     if reading.byte_share < 1:

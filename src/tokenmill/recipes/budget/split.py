@@ -12,6 +12,7 @@ from typing import Any
 from tokenmill import values
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.text import TextAmount, rounded
+from tokenmill.tokens.usual_sizes import BUDGET_BYTES_PER_TOKEN
 from tokenmill.training.planning.size_choice import ExpectedTraining, expected_training, guess_flops
 from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.scaling.rules import seq_len_for, vocab_size_for
@@ -27,7 +28,6 @@ _CPU_STARTS = {"data": 30, "pretraining": 20, "SFT": 15, "DPO": 15, "evaluation"
 """Seconds that the jobs of a stage take to start, to load and to save."""
 _GPU_START_FACTOR = 4.0
 _TOKENIZER_SECONDS_PER_BYTE = 4e-7
-_BYTES_PER_TOKEN = 4.3
 _MIN_TOKENIZER_BYTES = 5e6
 _MAX_TOKENIZER_BYTES = 1e9
 _CPU_TEXT_MARGIN = 2.0
@@ -97,7 +97,7 @@ def split_budget(
     share = min(1.0, wanted, affordable)
     most_bytes = _MAX_TOKENIZER_SHARE * total / _TOKENIZER_SECONDS_PER_BYTE
     tokenizer_bytes = rounded(min(max(most_bytes, _MIN_TOKENIZER_BYTES), _MAX_TOKENIZER_BYTES))
-    trained_bytes = min(tokenizer_bytes, _BYTES_PER_TOKEN * share * text.num_tokens)
+    trained_bytes = min(tokenizer_bytes, BUDGET_BYTES_PER_TOKEN * share * text.num_tokens)
     data = share * text.cpu_seconds / budget.num_cpus + _TOKENIZER_SECONDS_PER_BYTE * trained_bytes
     sizing = sizing_for(left - data, share * text.num_tokens)
     training = expected_training(sizing, vocab_size)

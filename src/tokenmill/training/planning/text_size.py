@@ -5,11 +5,10 @@ from collections.abc import Sequence
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.planning.estimate import InputOrigin
+from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN, COMPRESSED_BYTES_PER_TOKEN
 
-__all__ = ["BYTES_PER_TOKEN", "estimate_file_tokens", "estimate_tokens"]
+__all__ = ["estimate_file_tokens", "estimate_tokens"]
 
-BYTES_PER_TOKEN = 4.0  # usual for English text and a published model's tokenizer
-_PACKED_BYTES_PER_TOKEN = 1.5  # text compresses to a little over a third
 _COMPRESSIONS = ("gz", "zst", "bz2", "xz")
 _TEXT_FORMATS = ("jsonl", "ndjson", "json", "csv", "tsv", "txt", "md", "rst", "arrow", "parquet")
 """Formats whose size follows their text, unlike that of PDF files and crawls."""
@@ -49,4 +48,4 @@ def _bytes_per_token(url: str) -> float:
         extension = stem.rpartition(".")[2]
     if extension not in _TEXT_FORMATS:
         return 0.0
-    return _PACKED_BYTES_PER_TOKEN if is_compressed or extension == "parquet" else BYTES_PER_TOKEN
+    return COMPRESSED_BYTES_PER_TOKEN if is_compressed or extension == "parquet" else BYTES_PER_TOKEN
