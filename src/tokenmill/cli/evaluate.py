@@ -11,7 +11,6 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
-from html import escape
 from typing import Annotated, Any
 
 import typer
@@ -45,7 +44,8 @@ from tokenmill.evaluation.tasks.formulations import version_of
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager
 from tokenmill.evaluation.tasks.suites import SUITES, PromptingConfig
-from tokenmill.html.page import figure_grid, page_section, whole_page
+from tokenmill.html.markup import tag
+from tokenmill.html.page import card, figure_grid, full_page
 from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.telemetry import Report
 from tokenmill.values import Place, T, nearest
@@ -336,6 +336,6 @@ def _print(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
 
 
 def _write_page(path: str, title: str, subtitle: str, report: Report) -> None:
-    header = f'<header><p class="kicker">tokenmill</p><h1>{escape(title)}</h1></header>'
-    html = whole_page(title, [header, page_section(subtitle, figure_grid(report.figures))])
+    header = tag("header", tag("p.kicker", "tokenmill"), tag("h1", title))
+    html = full_page(title, [header, card(subtitle, figure_grid(report.figures))])
     storage.write_atomic(storage.absolute(path), html.encode())

@@ -1,20 +1,21 @@
 """The diagnosis as one self-contained page."""
 
 from collections.abc import Mapping
-from html import escape
 
 from tokenmill.doctor.diagnosis import Diagnosis
 from tokenmill.doctor.findings import Finding
 from tokenmill.doctor.tables import kernel_table, main_tables
 from tokenmill.html import units
-from tokenmill.html.page import meter, page_section, table, whole_page
+from tokenmill.html.markup import Html, join, tag
+from tokenmill.html.page import card, full_page, meter, table
+from tokenmill.operations.report_sections import parts
 
 __all__ = ["doctor_page"]
 
 _MAX_BARS = 32
 
 
-def doctor_page(diagnosis: Diagnosis, facts: Mapping[str, str], advice: Mapping[str, str]) -> str:
+def doctor_page(diagnosis: Diagnosis, facts: Mapping[str, str], advice: Mapping[str, str]) -> Html:
     """The page.
 
     Args:
@@ -22,28 +23,26 @@ def doctor_page(diagnosis: Diagnosis, facts: Mapping[str, str], advice: Mapping[
         facts: label -> text, under the title.
         advice: purpose -> a setting or a command.
     """
-    steps = "".join(
-        f"<h3>{escape(purpose)}</h3><pre>{escape(text)}</pre><br>" for purpose, text in advice.items()
-    )
+    steps = join(*(join(tag("h3", purpose), tag("pre", text), tag("br")) for purpose, text in advice.items()))
     tables = main_tables(diagnosis)  # that of the nodes first
     figures = (
-        f"<figure><figcaption>{escape(each.title)}</figcaption>{table(each.columns, each.rows)}</figure>"
+        tag("figure", tag("figcaption", each.title), table(each.columns, each.rows))
         for each in (*tables[1:], kernel_table(diagnosis.evidence))
         if each.rows
     )
-    measurements = "".join(figures)
+    measurements = join(*figures)
     sections = [
         _header(diagnosis, facts),
-        page_section("Findings", "".join(map(_finding, diagnosis.findings))),
-        page_section("Next", steps),
-        *(page_section(each.title, table(each.columns, each.rows)) for each in tables[:1]),
-        page_section("Matmul speed, slowest ranks first", _bars(diagnosis)),
-        page_section("Measurements", f'<div class="figures">{measurements}</div>' if measurements else ""),
+        card("Findings", join(*map(_finding, diagnosis.findings))),
+        card("Next", steps),
+        *(card(each.title, table(each.columns, each.rows)) for each in tables[:1]),
+        card("Matmul speed, slowest ranks first", _bars(diagnosis)),
+        card("Measurements", tag("div.figures", measurements) if measurements else Html()),
     ]
-    return whole_page(f"tokenmill doctor: {diagnosis.name}", sections)
+    return full_page(f"tokenmill doctor: {diagnosis.name}", sections)
 
 
-def _header(diagnosis: Diagnosis, facts: Mapping[str, str]) -> str:
+def _header(diagnosis: Diagnosis, facts: Mapping[str, str]) -> Html:
     evidence, hardware = diagnosis.evidence, diagnosis.hardware
     tiles = [
         (f"{evidence.world_size:,}", "GPUs" if evidence.is_gpu else "ranks"),
@@ -60,25 +59,24 @@ def _header(diagnosis: Diagnosis, facts: Mapping[str, str]) -> str:
     }
     tiles += [(f"{units.size(speed)}/s", label) for label, speed in links.items() if is_measured[label]]
     tiles += [(f"{speed.mfu:.1%}", f"MFU, {speed.source}") for speed in diagnosis.speeds]
-    cells = "".join(
-        f"<div><b>{escape(value)}</b><span>{escape(label)}</span></div>" for value, label in tiles
-    )
-    rows = "".join(f"<dt>{escape(label)}</dt><dd>{escape(text)}</dd>" for label, text in facts.items())
     state = "failed" if diagnosis.num_faults else "complete"
-    pill = f'<span class="pill {state}">{escape(diagnosis.summary)}</span>'
-    return (
-        f'<header><p class="kicker">tokenmill doctor</p><h1>{escape(diagnosis.name)} {pill}</h1>'
-        f'<dl class="facts">{rows}</dl><div class="tiles">{cells}</div></header>'
+    pill = tag(f"span.pill.{state}", diagnosis.summary)
+    return tag(
+        "header",
+        tag("p.kicker", "tokenmill doctor"),
+        tag("h1", f"{diagnosis.name} ", pill),
+        parts.fact_list(facts),
+        parts.tiles(tiles),
     )
 
 
-def _finding(finding: Finding) -> str:
-    pill = f'<span class="pill{"" if finding.kind == "warning" else " failed"}">{finding.kind}</span>'
-    fix = f"<br><small>{escape(finding.fix)}</small>" if finding.fix else ""
-    return f'<p style="overflow-wrap:anywhere">{pill} {escape(finding.text)}{fix}</p>'
+def _finding(finding: Finding) -> Html:
+    pill = tag("span.pill" if finding.kind == "warning" else "span.pill.failed", finding.kind)
+    fix = join(tag("br"), tag("small", finding.fix)) if finding.fix else ""
+    return tag("p", pill, f" {finding.text}", fix, style="overflow-wrap:anywhere")
 
 
-def _bars(diagnosis: Diagnosis) -> str:
+def _bars(diagnosis: Diagnosis) -> Html:
     evidence = diagnosis.evidence
     flops = evidence.values("speed/matmul", "flops")
     slow = {rank for finding in diagnosis.findings if finding.kind == "slow" for rank in finding.ranks}
@@ -90,5 +88,5 @@ def _bars(diagnosis: Diagnosis) -> str:
             "bad" if rank in slow else "c0",
             f"{units.si(flops[rank])}FLOP/s",
         )
-        rows.append(f'<tr><th style="width:22%">{escape(evidence.describe([rank]))}</th><td>{bar}</td></tr>')
-    return f'<table class="bars"><tbody>{"".join(rows)}</tbody></table>' if rows else ""
+        rows.append(tag("tr", tag("th", evidence.describe([rank]), style="width:22%"), tag("td", bar)))
+    return tag("table.bars", tag("tbody", *rows)) if rows else Html()

@@ -1,5 +1,6 @@
 """Self-contained HTML.
 
+``markup`` builds elements, and escapes every string that is not ``Html``.
 ``page`` has sections, tables and figures, ``svg`` plots, ``stylesheet`` the CSS, ``units`` number formats.
 """
 

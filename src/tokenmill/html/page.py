@@ -1,89 +1,91 @@
 """Parts of self-contained HTML pages: one file, no scripts, no external resources.
 
-Titles and texts come from web pages and from users: everything passes ``escape``.
+Titles and texts come from web pages and from users: ``markup`` escapes all that is not ``Html``.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from html import escape
 from typing import Any
 
 from tokenmill.html import svg, units
+from tokenmill.html.markup import Html, join, section, tag
 from tokenmill.html.stylesheet import STYLE
 
-__all__ = ["details", "figure_grid", "meter", "page_section", "table", "whole_page"]
+__all__ = ["figure_grid", "meter", "table"]
 
 _MAX_ROWS = 60
 _MAX_CHARACTERS = 2000
 _NUM_OPEN_TEXTS = 4
 
 
-def whole_page(title: str, body: Iterable[str]) -> str:
+def full_page(title: str, body: Iterable[Html]) -> Html:
     """Complete page from a plain-text title and HTML parts."""
-    return (
-        '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
-        '<meta name="viewport" content="width=device-width, initial-scale=1">'
-        f"<title>{escape(title)}</title><style>{STYLE}</style></head>"
-        f"<body><main>{''.join(body)}</main></body></html>\n"
+    head = tag(
+        "head",
+        tag("meta", charset="utf-8"),
+        tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
+        tag("title", title),
+        tag("style", Html(STYLE)),
+    )
+    return join(
+        Html("<!doctype html>\n"), tag("html", head, tag("body", tag("main", *body)), lang="en"), "\n"
     )
 
 
-def page_section(title: str, content: str) -> str:
+def card(title: str, content: Html) -> Html:
     """A section; nothing without content."""
-    return f"<section><h2>{escape(title)}</h2>{content}</section>" if content else ""
+    return section(title, content) if content else Html()
 
 
-def meter(value: float, maximum: float, colour: str, text: str) -> str:
+def meter(value: float, maximum: float, colour: str, text: str) -> Html:
     """Horizontal bar with a caption; ``colour`` is a CSS class."""
     share = 100 * value / maximum if maximum else 0
-    bar = f'<div class="meter"><i class="{colour}" style="width:{share:.2f}%"></i></div>'
-    return f"{bar}<span>{escape(text)}</span>"
+    bar = tag("div.meter", tag(f"i.{colour}", style=f"width:{share:.2f}%"))
+    return join(bar, tag("span", text))
 
 
-def figure_grid(figures: Sequence[Mapping[str, Any]]) -> str:
+def figure_grid(figures: Sequence[Mapping[str, Any]]) -> Html:
     """Figures of ``telemetry.Report`` side by side; those without rows or items are left out."""
-    content = "".join(_figure(figure) for figure in figures if figure.get("rows", figure.get("items", True)))
-    return f'<div class="figures">{content}</div>' if content else ""
+    content = join(*(_figure(figure) for figure in figures if figure.get("rows", figure.get("items", True))))
+    return tag("div.figures", content) if content else Html()
 
 
-def details(title: str, content: str) -> str:
+def collapsed(title: str, content: Html) -> Html:
     """Collapsed HTML under a title; nothing without content."""
-    return f"<details><summary>{escape(title)}</summary>{content}</details>" if content else ""
+    return tag("details", tag("summary", title), content) if content else Html()
 
 
-def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], left_out: int = 0) -> str:
+def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], left_out: int = 0) -> Html:
     """HTML table; numbers are right-aligned, and rows beyond a limit are only counted."""
     all_rows = [list(row) for row in rows]
     right = [
         all(_is_number(row[index]) for row in all_rows if index < len(row)) for index in range(len(columns))
     ]
-    head = "".join(_cell("th", column, end) for column, end in zip(columns, right, strict=True))
+    head = join(*(_cell("th", column, end) for column, end in zip(columns, right, strict=True)))
     lines = (
-        "".join(_cell("td", value, end) for value, end in zip(row, right, strict=False))
+        join(*(_cell("td", value, end) for value, end in zip(row, right, strict=False)))
         for row in all_rows[:_MAX_ROWS]
     )
-    body = "".join(f"<tr>{line}</tr>" for line in lines)
+    body = join(*(tag("tr", line) for line in lines))
     left_out += max(0, len(all_rows) - _MAX_ROWS)
-    more = f'<p class="quiet">and {left_out:,} more rows</p>' if left_out else ""
-    return (
-        f'<div class="scroll"><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>{more}'
-    )
+    more = tag("p.quiet", f"and {left_out:,} more rows") if left_out else ""
+    return join(tag("div.scroll", tag("table", tag("thead", tag("tr", head)), tag("tbody", body))), more)
 
 
 def _is_number(value: Any) -> bool:
     return value is None or (isinstance(value, int | float) and not isinstance(value, bool))
 
 
-def _cell(tag: str, value: Any, right: bool) -> str:
+def _cell(name: str, value: Any, right: bool) -> Html:
     if value is None:
         text = "–"
     elif isinstance(value, float):
         text = f"{value:.6g}"
     else:
         text = f"{value:,}" if _is_number(value) else str(value)
-    return f"<{tag}{' class=number' if right else ''}>{escape(text)}</{tag}>"
+    return tag(f"{name}.number" if right else name, text)
 
 
-def _figure(figure: Mapping[str, Any]) -> str:
+def _figure(figure: Mapping[str, Any]) -> Html:
     """A figure of ``telemetry.Report``; a placeholder for an unknown kind."""
     kind = figure["kind"]
     if kind == "series":
@@ -98,10 +100,10 @@ def _figure(figure: Mapping[str, Any]) -> str:
     elif kind == "texts":
         content = _samples(figure["items"])
     else:
-        content = f'<p class="quiet">a figure of unknown kind {escape(str(kind))}</p>'
-    wide = " wide" if kind == "texts" or (kind == "table" and _is_wide(figure)) else ""
-    title = f"<figcaption>{escape(figure['title'])}</figcaption>"
-    return f'<figure class="{escape(str(kind))}{wide}">{title}{content}</figure>'
+        content = tag("p.quiet", f"a figure of unknown kind {kind}")
+    wide = ".wide" if kind == "texts" or (kind == "table" and _is_wide(figure)) else ""
+    title = tag("figcaption", figure["title"])
+    return tag(f"figure.{kind}{wide}", title, content)
 
 
 def _is_wide(figure: Mapping[str, Any]) -> bool:
@@ -109,32 +111,29 @@ def _is_wide(figure: Mapping[str, Any]) -> bool:
     return len(figure["columns"]) > 4 or any("\n" in str(value) for row in figure["rows"] for value in row)
 
 
-def _bars(rows: Sequence[Sequence[Any]], unit: str) -> str:
+def _bars(rows: Sequence[Sequence[Any]], unit: str) -> Html:
     largest = max((value for _, value in rows), default=0)
-    lines = "".join(
-        f"<tr><th>{escape(str(label))}</th>"
-        f"<td>{meter(max(0, value), largest, 'c0', f'{_short(value)} {unit}')}</td></tr>"
-        for label, value in rows[:_MAX_ROWS]
-    )
-    return f'<table class="bars"><tbody>{lines}</tbody></table>'
+    lines = []
+    for label, value in rows[:_MAX_ROWS]:
+        bar = meter(max(0, value), largest, "c0", f"{_short(value)} {unit}")
+        lines.append(tag("tr", tag("th", label), tag("td", bar)))
+    return tag("table.bars", tag("tbody", *lines))
 
 
 def _short(value: float) -> str:
     return f"{value:,}" if isinstance(value, int) and abs(value) < 1e6 else units.si(value)
 
 
-def _samples(items: Sequence[Mapping[str, str]]) -> str:
+def _samples(items: Sequence[Mapping[str, str]]) -> Html:
     """Text samples; all but the first few are collapsed."""
     shown = [_sample(item) for item in items[:_MAX_ROWS]]
     rest = shown[_NUM_OPEN_TEXTS:]
-    more = details(f"{len(rest)} more", f'<div class="samples">{"".join(rest)}</div>') if rest else ""
-    return f'<div class="samples">{"".join(shown[:_NUM_OPEN_TEXTS])}</div>{more}'
+    more = collapsed(f"{len(rest)} more", tag("div.samples", *rest)) if rest else ""
+    return join(tag("div.samples", *shown[:_NUM_OPEN_TEXTS]), more)
 
 
-def _sample(item: Mapping[str, str]) -> str:
+def _sample(item: Mapping[str, str]) -> Html:
     text = item["text"]
     shown = text if len(text) <= _MAX_CHARACTERS else f"{text[:_MAX_CHARACTERS]} …"
-    note = f'<p class="quiet">{escape(item["note"])}</p>' if item.get("note") else ""
-    return (
-        f"<article><h4>{escape(item['title'])}</h4>{note}<blockquote>{escape(shown)}</blockquote></article>"
-    )
+    note = tag("p.quiet", item["note"]) if item.get("note") else ""
+    return tag("article", tag("h4", item["title"]), note, tag("blockquote", shown))

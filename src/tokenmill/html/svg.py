@@ -9,13 +9,13 @@ drawing fits light and dark.
 
 import math
 from collections.abc import Mapping, Sequence
-from html import escape
 from typing import Any
 
 from tokenmill.html import units
+from tokenmill.html.markup import Html, join, tag
 from tokenmill.html.stylesheet import PLOT_STYLE
 
-__all__ = ["drawing", "job_graph", "legend", "plot_file", "text", "ticks", "timeline"]
+__all__ = ["job_graph", "legend", "plot_file", "text", "ticks", "timeline"]
 
 _MAX_POINTS = 600
 _NUM_COLOURS = 8
@@ -47,36 +47,41 @@ def ticks(low: float, high: float, count: int) -> list[float]:
     return [round(index * step, 12) for index in range(first, last + 1)]
 
 
-def line_plot(x_label: str, y_label: str, lines: _Lines, dots: _Lines | None = None) -> str:
+def line_plot(x_label: str, y_label: str, lines: _Lines, dots: _Lines | None = None) -> Html:
     """Line plot with axes, grid, legend and unconnected ``dots``; points that are not finite are left out."""
     dots = dots or {}
     clean = {label: _downsample(_finite(line)) for label, line in {**lines, **dots}.items()}
     if not any(clean.values()):
-        return '<p class="quiet">no points</p>'
+        return tag("p.quiet", "no points")
     title = f"{y_label} over {x_label}: {', '.join(clean)}"
     parts = _plot_parts(x_label, y_label, clean, dotted=list(dots))
-    return drawing(_PLOT_WIDTH, _PLOT_HEIGHT, parts, title) + legend(list(clean))
+    return join(picture(_PLOT_WIDTH, _PLOT_HEIGHT, parts, title), legend(list(clean)))
 
 
-def plot_file(x_label: str, y_label: str, lines: Mapping[str, Sequence[Sequence[float]]]) -> str:
+def plot_file(x_label: str, y_label: str, lines: Mapping[str, Sequence[Sequence[float]]]) -> Html:
     """Return a ``line_plot`` as an SVG document with its own style and legend; it needs a finite point."""
     clean = {label: _downsample(_finite(line)) for label, line in lines.items()}
     parts = _plot_parts(x_label, y_label, clean)
     for index, label in enumerate(clean):
         y = _PLOT_HEIGHT + _LEGEND_PITCH * (index + 0.5)
-        parts.append(f'<path class="curve c{index % _NUM_COLOURS}" d="M74 {y:.1f}h16"/>')
+        parts.append(tag(f"path.curve.c{index % _NUM_COLOURS}", d=f"M74 {y:.1f}h16"))
         parts.append(text(96, y + 4, label, "label"))
     height = _PLOT_HEIGHT + _LEGEND_PITCH * (len(clean) + 0.5)
-    return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" class="tokenmill-plot" width="{_PLOT_WIDTH:.0f}" '
-        f'height="{height:.0f}" viewBox="0 0 {_PLOT_WIDTH:.0f} {height:.0f}"><style>{PLOT_STYLE}</style>'
-        f'<rect width="100%" height="100%" fill="#ffffff"/>{"".join(parts)}</svg>'
+    return tag(
+        "svg.tokenmill-plot",
+        tag("style", Html(PLOT_STYLE)),
+        tag("rect", width="100%", height="100%", fill="#ffffff"),
+        *parts,
+        xmlns="http://www.w3.org/2000/svg",
+        width=f"{_PLOT_WIDTH:.0f}",
+        height=f"{height:.0f}",
+        viewBox=f"0 0 {_PLOT_WIDTH:.0f} {height:.0f}",
     )
 
 
 def _plot_parts(
     x_label: str, y_label: str, clean: Mapping[str, Sequence[Point]], dotted: Sequence[str] = ()
-) -> list[str]:
+) -> list[Html]:
     """Return the grid, the labels and the curves of a line plot."""
     points = [point for line in clean.values() for point in line]
     x_ticks = ticks(min(x for x, _ in points), max(x for x, _ in points), 5)
@@ -92,16 +97,15 @@ def _plot_parts(
     parts = []
     for value in y_ticks:
         _, y = place((x_ticks[0], value))
-        parts.append(f'<line class="grid" x1="{left}" x2="{right}" y1="{y:.1f}" y2="{y:.1f}"/>')
+        parts.append(tag("line.grid", x1=left, x2=right, y1=f"{y:.1f}", y2=f"{y:.1f}"))
         parts.append(text(left - 8, y + 4, units.si(value), "tick end"))
     for value in x_ticks:
         x, _ = place((value, y_ticks[0]))
-        parts.append(f'<line class="grid" x1="{x:.1f}" x2="{x:.1f}" y1="{top}" y2="{bottom}"/>')
+        parts.append(tag("line.grid", x1=f"{x:.1f}", x2=f"{x:.1f}", y1=top, y2=bottom))
         parts.append(text(x, bottom + 18, units.si(value), "tick middle"))
     parts.append(text((left + right) / 2, bottom + 38, x_label, "label middle"))
     parts.append(
-        f'<text class="label middle" transform="translate(11 {(top + bottom) / 2}) rotate(-90)">'
-        f"{escape(y_label)}</text>"
+        tag("text.label.middle", y_label, transform=f"translate(11 {(top + bottom) / 2}) rotate(-90)")
     )
     for index, (label, line) in enumerate(clean.items()):
         pieces = [[point] for point in line] if label in dotted else [line]
@@ -109,23 +113,20 @@ def _plot_parts(
     return parts
 
 
-def _curve(index: int, label: str, points: Sequence[Point]) -> str:
+def _curve(index: int, label: str, points: Sequence[Point]) -> Html:
     colour = f"c{index % _NUM_COLOURS}"
-    title = f"<title>{escape(label)}</title>"
+    title = tag("title", label)
     if len(points) == 1:
         x, y = points[0]
-        return f'<circle class="dot {colour}" cx="{x:.1f}" cy="{y:.1f}" r="4">{title}</circle>'
+        return tag(f"circle.dot.{colour}", title, cx=f"{x:.1f}", cy=f"{y:.1f}", r="4")
     path = " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
-    return f'<polyline class="curve {colour}" points="{path}">{title}</polyline>'
+    return tag(f"polyline.curve.{colour}", title, points=path)
 
 
-def legend(labels: Sequence[str]) -> str:
+def legend(labels: Sequence[str]) -> Html:
     """Names of the colours, in order."""
-    keys = (
-        f'<span><i class="key c{index % _NUM_COLOURS}"></i>{escape(label)}</span>'
-        for index, label in enumerate(labels)
-    )
-    return f'<div class="legend">{"".join(keys)}</div>'
+    keys = (tag("span", tag(f"i.key.c{index % _NUM_COLOURS}"), label) for index, label in enumerate(labels))
+    return tag("div.legend", *keys)
 
 
 def _finite(line: Sequence[Sequence[float]]) -> list[Point]:
@@ -152,7 +153,7 @@ def _share(value: float, low: float, high: float) -> float:
 # The job graph
 
 
-def job_graph(jobs: Sequence[Mapping[str, Any]], inputs: Sequence[str]) -> str:
+def job_graph(jobs: Sequence[Mapping[str, Any]], inputs: Sequence[str]) -> Html:
     """The graph of a recipe, parents left of children; above them, if the page is too narrow for that.
 
     Args:
@@ -187,7 +188,7 @@ def job_graph(jobs: Sequence[Mapping[str, Any]], inputs: Sequence[str]) -> str:
     nodes += [(job["name"], job["note"], job["state"], f"#job-{job['name']}") for job in jobs]
     parts += [_node(*node, at[node[0]], box, num_letters) for node in nodes]
     width = max(x for x, _ in at.values()) + box + 8 + (box if is_upright else 0)
-    return drawing(width, max(y for _, y in at.values()) + 64, parts, "job graph")
+    return picture(width, max(y for _, y in at.values()) + 64, parts, "job graph")
 
 
 def _count_letters(names: Sequence[str]) -> int:
@@ -200,48 +201,46 @@ def _cut(name: str, num_letters: int) -> str:
     return name if len(name) <= num_letters else f"{name[: num_letters - 1]}…"
 
 
-def _edge(start: Point, end: Point, box: float) -> str:
+def _edge(start: Point, end: Point, box: float) -> Html:
     (x1, y1), (x2, y2) = start, end
     x1, y1, y2 = x1 + box, y1 + 24, y2 + 24
     bend = _GAP / 2
     if x2 - x1 > _GAP and y1 == y2:  # passes over a column: go around its node
         high = y1 - 60
-        return (
-            f'<path class="edge" d="M{x1 - 20:.0f} {y1 - 24:.0f} C{x1:.0f} {high:.0f} {x2:.0f} {high:.0f}'
-            f' {x2 + 20:.0f} {y2 - 24:.0f}"/>'
-        )
-    return (
-        f'<path class="edge" d="M{x1:.0f} {y1:.0f} C{x1 + bend:.0f} {y1:.0f} {x2 - bend:.0f} {y2:.0f}'
-        f' {x2:.0f} {y2:.0f}"/>'
-    )
+        return _bezier([(x1 - 20, y1 - 24), (x1, high), (x2, high), (x2 + 20, y2 - 24)])
+    return _bezier([(x1, y1), (x1 + bend, y1), (x2 - bend, y2), (x2, y2)])
 
 
-def _downward_edge(start: Point, end: Point, box: float) -> str:
+def _downward_edge(start: Point, end: Point, box: float) -> Html:
     (x1, y1), (x2, y2) = start, end
     if y2 - y1 > 64:  # passes a row: go around its nodes
         side = max(x1, x2) + 2 * box
         points = [(x1 + box, y1 + 24), (side, y1 + 48), (side, y2), (x2 + box, y2 + 24)]
     else:
         points = [(x + box / 2, y) for x, y in ((x1, y1 + 48), (x1, y2), (x2, y1 + 48), (x2, y2))]
+    return _bezier(points)
+
+
+def _bezier(points: Sequence[Point]) -> Html:
     first, *rest = (f"{x:.0f} {y:.0f}" for x, y in points)
-    return f'<path class="edge" d="M{first} C{" ".join(rest)}"/>'
+    return tag("path.edge", d=f"M{first} C{' '.join(rest)}")
 
 
-def _node(name: str, note: str, state: str, link: str, place: Point, box: float, num_letters: int) -> str:
+def _node(name: str, note: str, state: str, link: str, place: Point, box: float, num_letters: int) -> Html:
     x, y = place
-    body = (
-        f'<rect class="node {state}" x="{x:.0f}" y="{y:.0f}" width="{box:.0f}" height="48" rx="8"/>'
-        f"<title>{escape(name)}: {escape(state)}</title>"
-        + text(x + box / 2, y + 21, _cut(name, num_letters), "name middle")
-        + text(x + box / 2, y + 38, note, "tick middle")
+    body = join(
+        tag(f"rect.node.{state}", x=f"{x:.0f}", y=f"{y:.0f}", width=f"{box:.0f}", height="48", rx="8"),
+        tag("title", f"{name}: {state}"),
+        text(x + box / 2, y + 21, _cut(name, num_letters), "name middle"),
+        text(x + box / 2, y + 38, note, "tick middle"),
     )
-    return f'<a href="{escape(link)}">{body}</a>' if link else f"<g>{body}</g>"
+    return tag("a", body, href=link) if link else tag("g", body)
 
 
 # The timeline
 
 
-def timeline(rows: Sequence[Mapping[str, Any]]) -> str:
+def timeline(rows: Sequence[Mapping[str, Any]]) -> Html:
     """Timeline of each job's attempts; the height of a band is the number of concurrent attempts.
 
     Args:
@@ -250,29 +249,32 @@ def timeline(rows: Sequence[Mapping[str, Any]]) -> str:
     """
     spans = [span for row in rows for span in row["spans"]]
     if not spans:
-        return '<p class="quiet">no attempt yet</p>'
+        return tag("p.quiet", "no attempt yet")
     x_ticks = ticks(0.0, max(0.001, *(end for _, end in spans)), 3)
     scale = _TIME_WIDTH / x_ticks[-1]
-    grid = "".join(
-        f'<line class="grid" x1="{value * scale:.1f}" x2="{value * scale:.1f}" y1="0" y2="{_TIME_HEIGHT}"/>'
-        for value in x_ticks
-    )
+    places = [f"{value * scale:.1f}" for value in x_ticks]
+    grid = join(*(tag("line.grid", x1=x, x2=x, y1=0, y2=_TIME_HEIGHT) for x in places))
     lines = []
     for row in rows:
-        drawn = (
-            f'<svg viewBox="0 0 {_TIME_WIDTH} {_TIME_HEIGHT}" preserveAspectRatio="none" role="img"'
-            f' aria-label="attempts of {escape(row["name"])} over time">{grid}{_band(row, scale)}</svg>'
+        drawn = tag(
+            "svg",
+            grid,
+            _band(row, scale),
+            viewBox=f"0 0 {_TIME_WIDTH} {_TIME_HEIGHT}",
+            preserveAspectRatio="none",
+            role="img",
+            aria_label=f"attempts of {row['name']} over time",
         )
         took = max((end for _, end in row["spans"]), default=0) - min(
             (start for start, _ in row["spans"]), default=0
         )
         note = units.duration(took) if row["spans"] else ""
-        lines.append(f"<b>{escape(row['name'])}</b>{drawn}<span>{note}</span>")
-    clock = "".join(f"<span>{_clock(value)}</span>" for value in x_ticks)
-    return f'<div class="timeline">{"".join(lines)}<b></b><div class="clock">{clock}</div></div>'
+        lines.append(join(tag("b", row["name"]), drawn, tag("span", note)))
+    clock = join(*(tag("span", _clock(value)) for value in x_ticks))
+    return tag("div.timeline", *lines, tag("b"), tag("div.clock", clock))
 
 
-def _band(row: Mapping[str, Any], scale: float) -> str:
+def _band(row: Mapping[str, Any], scale: float) -> Html:
     ends = [(max(end, start + 1e-6), -1) for start, end in row["spans"]]  # a clock may have been set back
     changes = sorted([(start, 1) for start, _ in row["spans"]] + ends)
     live = peak = 0
@@ -280,7 +282,7 @@ def _band(row: Mapping[str, Any], scale: float) -> str:
         live += change
         peak = max(peak, live)
     if not peak:
-        return ""
+        return Html()
     base, height = _TIME_HEIGHT - 3, _TIME_HEIGHT - 6
     path, live = [], 0
     for moment, change in changes:
@@ -290,19 +292,20 @@ def _band(row: Mapping[str, Any], scale: float) -> str:
         path.append(f"L{x:.1f} {base - height * live / peak:.1f}")
     start, end = changes[0][0] * scale, changes[-1][0] * scale
     attempts = units.counted(len(row["spans"]), "attempt")
-    title = f"<title>{escape(row['name'])}: {attempts}, at most {peak} at a time</title>"
-    band = f'<path class="band {row["state"]}" d="M{start:.1f} {base} {" ".join(path)} Z">{title}</path>'
+    title = tag("title", f"{row['name']}: {attempts}, at most {peak} at a time")
+    band = tag(f"path.band.{row['state']}", title, d=f"M{start:.1f} {base} {' '.join(path)} Z")
     if end - start < _MIN_BAND:
-        band = (
-            f'<rect class="band {row["state"]}" x="{start:.1f}" y="{base - height}" width="{_MIN_BAND}"'
-            f' height="{height}">{title}</rect>'
+        band = tag(
+            f"rect.band.{row['state']}",
+            title,
+            x=f"{start:.1f}",
+            y=base - height,
+            width=_MIN_BAND,
+            height=height,
         )
-    marks = "".join(
-        f'<line class="mark" x1="{moment * scale:.1f}" x2="{moment * scale:.1f}" y1="0" y2="{_TIME_HEIGHT}">'
-        "<title>failed attempt</title></line>"
-        for moment in row["failed"][:200]
-    )
-    return band + marks
+    places = [f"{moment * scale:.1f}" for moment in row["failed"][:200]]
+    hint = tag("title", "failed attempt")
+    return join(band, *(tag("line.mark", hint, x1=x, x2=x, y1=0, y2=_TIME_HEIGHT) for x in places))
 
 
 def _clock(seconds: float) -> str:
@@ -312,16 +315,18 @@ def _clock(seconds: float) -> str:
     return f"{whole // 3600}:{whole % 3600 // 60:02d}:{whole % 60:02d}"
 
 
-def text(x: float, y: float, words: str, classes: str) -> str:
+def text(x: float, y: float, words: str, classes: str) -> Html:
     """A line of text."""
-    return f'<text class="{classes}" x="{x:.1f}" y="{y:.1f}">{escape(words)}</text>'
+    return tag(f"text.{classes}", words, x=f"{x:.1f}", y=f"{y:.1f}")
 
 
-def drawing(width: float, height: float, parts: Sequence[str], title: str) -> str:
+def picture(width: float, height: float, parts: Sequence[Html], title: str) -> Html:
     """A drawing of parts; it shrinks with the page, but stays legible."""
     min_width = 0 if width <= _PLOT_WIDTH else min(width, max(520, 0.6 * width))
     style = f"width:{width:.0f}px;min-width:{min_width:.0f}px"
-    return (
-        f'<div class="drawing"><svg viewBox="0 0 {width:.0f} {height:.0f}" style="{style}" role="img"'
-        f' aria-label="{escape(title)}">{"".join(parts)}</svg></div>'
+    return tag(
+        "div.drawing",
+        tag(
+            "svg", *parts, viewBox=f"0 0 {width:.0f} {height:.0f}", style=style, role="img", aria_label=title
+        ),
     )

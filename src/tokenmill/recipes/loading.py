@@ -8,7 +8,6 @@ from typing import Any
 
 from tokenmill import config
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.inputs.finder import is_bare_name
 from tokenmill.executors.inputs.task_limit import with_task_limits
 from tokenmill.executors.job import Recipe
@@ -16,6 +15,7 @@ from tokenmill.executors.named_files import find, is_path, named_files
 from tokenmill.executors.planning.tracking import TrackingConfig
 from tokenmill.executors.secrets.declared import build_redactor
 from tokenmill.executors.secrets.streams import hide_in_streams
+from tokenmill.executors.sites.site import Site
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.building import build_job, build_recipe
 from tokenmill.recipes.continued import drop_unused_tokenizing, move_partial_models

@@ -1,12 +1,13 @@
 """Simulation results as an HTML page with plots."""
 
 from collections.abc import Mapping, Sequence
-from html import escape
 from typing import Any
 
 import tokenmill
 from tokenmill.config import plain
 from tokenmill.html import page, svg, units
+from tokenmill.html.markup import Html, join, tag
+from tokenmill.operations.report_sections.parts import tiles
 from tokenmill.simulation import tables
 from tokenmill.simulation.compare import Variant
 from tokenmill.simulation.scenario import Scenario
@@ -19,29 +20,27 @@ _ROW = 30.0
 _LEFT, _WIDTH = 190.0, 560.0
 
 
-def simulation_page(recipe: str, scenario: Scenario, variants: Sequence[Variant]) -> str:
+def simulation_page(recipe: str, scenario: Scenario, variants: Sequence[Variant]) -> Html:
     """The page of a simulation: the run as planned first, then the comparisons."""
     outcome = variants[0].outcome
     body = [
         _header(recipe, scenario, outcome),
-        page.page_section("The run as planned", page.figure_grid(_run_figures(outcome))),
-        page.page_section("Wasted core-hours", stack([_waste(one) for one in variants])),
-        page.page_section("Other ways to run it", page.figure_grid(_comparisons(variants))),
-        page.page_section(
+        page.card("The run as planned", page.figure_grid(_run_figures(outcome))),
+        page.card("Wasted core-hours", stack([_waste(one) for one in variants])),
+        page.card("Other ways to run it", page.figure_grid(_comparisons(variants))),
+        page.card(
             "In numbers",
             page.table(tables.COMPARISON_COLUMNS, [tables.comparison_row(one) for one in variants]),
         ),
-        page.page_section("Controller and file system", page.table(["", ""], tables.load(outcome))),
-        page.page_section(
-            "Assumptions", f"<pre>{escape(dump_json(plain(scenario), indent=2).decode())}</pre>"
-        ),
-        f"<footer>tokenmill {escape(tokenmill.__version__)}, simulated</footer>",
+        page.card("Controller and file system", page.table(["", ""], tables.load(outcome))),
+        page.card("Assumptions", tag("pre", dump_json(plain(scenario), indent=2).decode())),
+        tag("footer", f"tokenmill {tokenmill.__version__}, simulated"),
     ]
-    return page.whole_page(f"{recipe} · tokenmill simulation", body)
+    return page.full_page(f"{recipe} · tokenmill simulation", body)
 
 
-def _header(recipe: str, scenario: Scenario, outcome: Outcome) -> str:
-    tiles = [
+def _header(recipe: str, scenario: Scenario, outcome: Outcome) -> Html:
+    figures = [
         (f"{outcome.num_done:,}", f"of {outcome.num_shards:,} shards done"),
         (units.duration(outcome.makespan_seconds), "makespan"),
         (f"{outcome.tasks:,}", f"tasks on {scenario.machines.slots:,} slots"),
@@ -50,15 +49,14 @@ def _header(recipe: str, scenario: Scenario, outcome: Outcome) -> str:
         (f"{outcome.deaths:,}", "tasks died"),
         (f"{1000 * outcome.load.tick_seconds:.1f} ms", "CPU of a controller poll"),
     ]
-    cells = "".join(
-        f"<div><b>{escape(value)}</b><span>{escape(label)}</span></div>" for value, label in tiles
-    )
-    state = f'<span class="pill {escape(outcome.state)}">{escape(outcome.state)}</span>'
-    failures = "".join(f"<pre>{escape(line)}</pre>" for line in outcome.failures)
-    return (
-        f'<header><p class="kicker">tokenmill · run on a simulated cluster</p>'
-        f"<h1>{escape(recipe)}: {escape(scenario.name)} {state}</h1>"
-        f'{failures}<div class="tiles">{cells}</div></header>'
+    state = tag(f"span.pill.{outcome.state}", outcome.state)
+    failures = join(*(tag("pre", line) for line in outcome.failures))
+    return tag(
+        "header",
+        tag("p.kicker", "tokenmill · run on a simulated cluster"),
+        tag("h1", f"{recipe}: {scenario.name} ", state),
+        failures,
+        tiles(figures),
     )
 
 
@@ -120,31 +118,34 @@ def _waste(variant: Variant) -> tuple[str, dict[str, float], str]:
     return variant.name, groups, f"{wasted:,.1f}, {share:.1f} % of all"
 
 
-def stack(rows: Sequence[tuple[str, Mapping[str, float], str]]) -> str:
+def stack(rows: Sequence[tuple[str, Mapping[str, float], str]]) -> Html:
     """Stacked horizontal bars with a legend; a row is a name, its parts, and a note after the bar."""
     longest = max((sum(parts.values()) for _, parts, _ in rows), default=0.0) or 1.0
-    parts: list[str] = []
+    parts: list[Html] = []
     x_ticks = [tick for tick in svg.ticks(0.0, longest, 5) if tick <= 1.02 * longest]
     bottom = 8 + _ROW * len(rows)
     for tick in x_ticks:
         x = _LEFT + _WIDTH * tick / longest
-        parts.append(f'<line class="grid" x1="{x:.1f}" x2="{x:.1f}" y1="4" y2="{bottom:.1f}"/>')
+        parts.append(tag("line.grid", x1=f"{x:.1f}", x2=f"{x:.1f}", y1="4", y2=f"{bottom:.1f}"))
         parts.append(svg.text(x, bottom + 16, units.si(tick), "tick middle"))
     for index, (name, values, note) in enumerate(rows):
         parts.extend(_stacked(name, values, 8 + _ROW * index, _WIDTH / longest))
         end = _LEFT + _WIDTH * sum(values.values()) / longest
         parts.append(svg.text(end + 8, 8 + _ROW * index + 18, note, "tick"))
     legend = svg.legend(list(rows[0][1])) if rows else ""
-    return svg.drawing(_LEFT + _WIDTH + 150, bottom + 24, parts, "core-hours by cause") + legend
+    return join(svg.picture(_LEFT + _WIDTH + 150, bottom + 24, parts, "core-hours by cause"), legend)
 
 
-def _stacked(name: str, values: Mapping[str, float], top: float, scale: float) -> list[str]:
+def _stacked(name: str, values: Mapping[str, float], top: float, scale: float) -> list[Html]:
     parts = [svg.text(_LEFT - 10, top + 17, name, "name end")]
     x = _LEFT
     for index, (group, value) in enumerate(values.items()):
-        title = f"<title>{escape(f'{name}, {group}: {value:,.2f} core-hours')}</title>"
+        title = tag("title", f"{name}, {group}: {value:,.2f} core-hours")
         width = value * scale
-        box = f'x="{x:.2f}" y="{top + 4:.1f}" width="{width:.2f}" height="20"'
-        parts.append(f'<rect class="dot c{index}" {box}>{title}</rect>')
+        parts.append(
+            tag(
+                f"rect.dot.c{index}", title, x=f"{x:.2f}", y=f"{top + 4:.1f}", width=f"{width:.2f}", height=20
+            )
+        )
         x += width
     return parts

@@ -15,7 +15,6 @@ import heapq
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from html import escape
 from typing import Any
 
 import numpy as np
@@ -30,6 +29,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.html import page
+from tokenmill.html.markup import Html, tag
 from tokenmill.native import optional
 
 __all__ = ["AtlasConfig", "run", "sample"]
@@ -40,12 +40,12 @@ _LABEL_WORDS = 5
 _MAX_TERMS = 50_000
 _SIZE = 1000.0
 _HUES = 360
-_STYLE = """<style>
+_STYLE = Html("""<style>
 .map { width: 100%; height: auto; background: var(--card); border: 1px solid var(--line);
   border-radius: 12px }
 .map circle { opacity: .75 } .map text { font: 600 13px system-ui, sans-serif; fill: var(--ink);
   paint-order: stroke; stroke: var(--card); stroke-width: 4px; text-anchor: middle }
-</style>"""
+</style>""")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -230,44 +230,41 @@ def _rows(atlas: Atlas) -> Iterable[dict[str, Any]]:
         }
 
 
-def html_of(atlas: Atlas) -> str:
+def html_of(atlas: Atlas) -> Html:
     """The map as a page: hover over a point to see its document."""
     sizes = np.bincount(atlas.clusters, minlength=len(atlas.labels))
-    parts = [_STYLE, '<header><p class="kicker">tokenmill</p><h1>Map of the corpus</h1>']
-    parts.append(
-        f'<p class="quiet">{len(atlas.documents):,} documents, {len(atlas.labels)} clusters; near points are '
-        "documents with similar words; hover over one to read how it begins</p></header>"
+    note = (
+        f"{len(atlas.documents):,} documents, {len(atlas.labels)} clusters; near points are "
+        "documents with similar words; hover over one to read how it begins"
     )
-    parts.append(f'<svg class="map" viewBox="-20 -20 {_SIZE + 40:.0f} {_SIZE + 40:.0f}" role="img">')
-    parts += [_dot(atlas, index) for index in range(len(atlas.documents))]
-    parts += [_name(atlas, cluster) for cluster in range(min(len(atlas.labels), 40))]
-    parts.append("</svg>")
+    header = tag("header", tag("p.kicker", "tokenmill"), tag("h1", "Map of the corpus"), tag("p.quiet", note))
+    shapes = [_dot(atlas, index) for index in range(len(atlas.documents))]
+    shapes += [_name(atlas, cluster) for cluster in range(min(len(atlas.labels), 40))]
+    box = f"-20 -20 {_SIZE + 40:.0f} {_SIZE + 40:.0f}"
+    parts = [_STYLE, header, tag("svg.map", *shapes, viewBox=box, role="img")]
     rows = [
         [label, int(size), _domains(atlas, index)]
         for index, (label, size) in enumerate(zip(atlas.labels, sizes, strict=True))
     ]
-    parts.append(page.page_section("Clusters", page.table(["words", "documents", "largest domains"], rows)))
-    return page.whole_page("Map of the corpus · tokenmill", parts)
+    parts.append(page.card("Clusters", page.table(["words", "documents", "largest domains"], rows)))
+    return page.full_page("Map of the corpus · tokenmill", parts)
 
 
 def _colour(cluster: int) -> str:
     return f"hsl({cluster * 137.508 % _HUES:.0f} 60% 52%)"  # the golden angle keeps neighbours apart
 
 
-def _dot(atlas: Atlas, index: int) -> str:
+def _dot(atlas: Atlas, index: int) -> Html:
     document, cluster = atlas.documents[index], int(atlas.clusters[index])
     x, y = (atlas.points[index] * _SIZE).tolist()
     text = f"{document.url or document.id}\n{atlas.labels[cluster]}\n\n{document.text[:_EXCERPT]}"
-    shown = escape(text.encode("utf-8", "replace").decode())
-    return (
-        f'<circle cx="{x:.1f}" cy="{y:.1f}" r="3.5" fill="{_colour(cluster)}"><title>{shown}</title></circle>'
-    )
+    return tag("circle", tag("title", text), cx=f"{x:.1f}", cy=f"{y:.1f}", r="3.5", fill=_colour(cluster))
 
 
-def _name(atlas: Atlas, cluster: int) -> str:
+def _name(atlas: Atlas, cluster: int) -> Html:
     x, y = (np.median(atlas.points[atlas.clusters == cluster], axis=0) * _SIZE).tolist()
     words = " ".join(atlas.labels[cluster].split()[:2])
-    return f'<text x="{x:.1f}" y="{y:.1f}">{escape(words)}</text>'
+    return tag("text", words, x=f"{x:.1f}", y=f"{y:.1f}")
 
 
 def _domains(atlas: Atlas, cluster: int) -> str:

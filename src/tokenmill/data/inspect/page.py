@@ -7,7 +7,6 @@ import io
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from html import escape
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +22,7 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.quota.marks import released_ports
 from tokenmill.executors.run_state import folders_of
 from tokenmill.html import page, units
+from tokenmill.html.markup import Html, join, tag
 from tokenmill.operations.funnel import blocks_of
 
 __all__ = [
@@ -38,7 +38,7 @@ __all__ = [
 _EXCERPT = 1200
 _SAMPLES = ("Kept documents", "Dropped documents")
 """Pipeline figures that this page makes redundant."""
-_STYLE = (
+_STYLE = Html(
     f"""<style>{tokens.STYLE}"""
     """
 .pair { display: grid; grid-template-columns: 1fr 1fr; gap: 16px }
@@ -192,25 +192,31 @@ def write_page(run_url: str, inspections: Sequence[Inspection], settings: Inspec
     return url
 
 
-def html_of(run_url: str, inspections: Sequence[Inspection], settings: InspectionSettings) -> str:
+def html_of(run_url: str, inspections: Sequence[Inspection], settings: InspectionSettings) -> Html:
     """The page, self-contained and without script."""
-    links = " · ".join(f'<a href="#job-{escape(each.job)}">{escape(each.job)}</a>' for each in inspections)
-    header = (
-        f'<header><p class="kicker">tokenmill inspect</p><h1>{escape(run_url)}</h1>'
-        f'<p class="quiet">Kept beside dropped, {settings.documents_per_domain} documents of each for every '
-        f"one of the {settings.num_domains} largest domains. {links}</p></header>"
+    links = Html(" · ".join(tag("a", each.job, href=f"#job-{each.job}") for each in inspections))
+    header = tag(
+        "header",
+        tag("p.kicker", "tokenmill inspect"),
+        tag("h1", run_url),
+        tag(
+            "p.quiet",
+            f"Kept beside dropped, {settings.documents_per_domain} documents of each for every "
+            f"one of the {settings.num_domains} largest domains. ",
+            links,
+        ),
     )
     body = [_STYLE, header, *(_section(each, settings) for each in inspections)]
-    return page.whole_page("tokenmill inspect", body)
+    return page.full_page("tokenmill inspect", body)
 
 
-def _section(inspection: Inspection, settings: InspectionSettings) -> str:
+def _section(inspection: Inspection, settings: InspectionSettings) -> Html:
     parts = [_documents_part(inspection, settings)] if inspection.domains else []
     parts += map(tokens.html_of, inspection.views)
-    return f'<div id="job-{escape(inspection.job)}">{page.page_section(inspection.job, "".join(parts))}</div>'
+    return tag("div", page.card(inspection.job, join(*parts)), id=f"job-{inspection.job}")
 
 
-def _documents_part(inspection: Inspection, settings: InspectionSettings) -> str:
+def _documents_part(inspection: Inspection, settings: InspectionSettings) -> Html:
     order = sorted(inspection.domains, key=lambda name: (-inspection.domains[name].documents, name))
     shown = order[: settings.num_domains]
     kept = sum(domain.kept for domain in inspection.domains.values())
@@ -218,12 +224,12 @@ def _documents_part(inspection: Inspection, settings: InspectionSettings) -> str
     note = f"{kept:,} kept, {dropped:,} dropped, {units.counted(len(order), 'domain')}"
     if inspection.left_out:
         note += f"; {units.counted(inspection.left_out, 'file')} not read"
-    content = [f'<p class="quiet">{note}</p>', _funnel(inspection.counters), _table(inspection, shown)]
+    content = [tag("p.quiet", note), _funnel(inspection.counters), _table(inspection, shown)]
     content += [_domain(name, inspection.domains[name]) for name in shown]
-    return "".join([*content, page.figure_grid(inspection.figures)])
+    return join(*content, page.figure_grid(inspection.figures))
 
 
-def _funnel(counters: Mapping[str, float]) -> str:
+def _funnel(counters: Mapping[str, float]) -> Html:
     """Documents and bytes that go into and out of each block of a pipeline."""
     rows = [
         [
@@ -236,10 +242,10 @@ def _funnel(counters: Mapping[str, float]) -> str:
         for block in blocks_of(counters, {})
     ]
     columns = ["block", "documents in", "documents out", "text in", "text out"]
-    return f"<h3>What each block lets through</h3>{page.table(columns, rows)}" if rows else ""
+    return join(tag("h3", "What each block lets through"), page.table(columns, rows)) if rows else Html()
 
 
-def _table(inspection: Inspection, shown: Sequence[str]) -> str:
+def _table(inspection: Inspection, shown: Sequence[str]) -> Html:
     rows = []
     for name in shown:
         domain = inspection.domains[name]
@@ -248,28 +254,26 @@ def _table(inspection: Inspection, shown: Sequence[str]) -> str:
         why = ", ".join(f"{reason} {count:,}" for reason, count in reasons)
         rows.append([name, domain.kept, domain.dropped, share, why])
     columns = ["domain", "kept", "dropped", "kept share", "most frequent reasons"]
-    return f"<h3>The largest domains</h3>{page.table(columns, rows)}"
+    return join(tag("h3", "The largest domains"), page.table(columns, rows))
 
 
-def _domain(name: str, domain: Domain) -> str:
+def _domain(name: str, domain: Domain) -> Html:
     columns = []
     for title in ("kept", "dropped"):
         entries = sorted(domain.samples[title], key=lambda item: (-item[0], -item[1]))
-        articles = "".join(_article(document) for _, _, document in entries) or '<p class="quiet">none</p>'
-        columns.append(f"<div><h4>{title}</h4>{articles}</div>")
-    summary = f"{escape(name)} <small>{domain.kept:,} kept, {domain.dropped:,} dropped</small>"
-    return (
-        f'<details><summary>{summary}</summary><div class="pair samples">{"".join(columns)}</div></details>'
-    )
+        articles = join(*(_article(document) for _, _, document in entries)) or tag("p.quiet", "none")
+        columns.append(tag("div", tag("h4", title), articles))
+    summary = join(f"{name} ", tag("small", f"{domain.kept:,} kept, {domain.dropped:,} dropped"))
+    return tag("details", tag("summary", summary), tag("div.pair.samples", *columns))
 
 
-def _article(document: Document) -> str:
+def _article(document: Document) -> Html:
     text = document.text
     shown = text if len(text) <= _EXCERPT else f"{text[:_EXCERPT]} … ({len(text):,} characters)"
     notes = [_reason_of(document), _metadata_note(document.metadata)]
-    note = "".join(f'<p class="quiet">{escape(text)}</p>' for text in notes if text)
-    title = escape(document.url or document.id)
-    return f"<article><h4>{title}</h4>{note}<blockquote>{escape(shown) or '(no text)'}</blockquote></article>"
+    note = join(*(tag("p.quiet", text) for text in notes if text))
+    title = document.url or document.id
+    return tag("article", tag("h4", title), note, tag("blockquote", shown or "(no text)"))
 
 
 def _metadata_note(metadata: Mapping[str, Any]) -> str:

@@ -2,11 +2,11 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from html import escape
 from typing import Any
 
 from tokenmill.executors.ledger import JobFolder, input_files
 from tokenmill.executors.quota.marks import released_ports
+from tokenmill.html.markup import Html, join, tag
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -97,17 +97,17 @@ def pieces(tokenizer: Tokenizer, ids: Sequence[int]) -> list[str]:
     return [*texts, tokenizer.decode(pending)] if pending else texts
 
 
-def html_of(view: TokenView) -> str:
+def html_of(view: TokenView) -> Html:
     """The view as HTML."""
     share = f"{view.tokens / max(view.documents, 1):,.0f} tokens a document"
     seen = "" if view.looked_at == view.num_shards else f" in {view.looked_at} of them"
     facts = f"{view.num_shards:,} shards; {view.documents:,} documents, {view.tokens:,} tokens{seen}; {share}"
-    articles = "".join(_article(*sample) for sample in view.samples)
-    title = f"<h3>{escape(view.port)}</h3>"
-    return f'{title}<p class="quiet">{facts}</p><div class="samples">{articles}</div>'
+    articles = join(*(_article(*sample) for sample in view.samples))
+    title = tag("h3", view.port)
+    return join(title, tag("p.quiet", facts), tag("div.samples", articles))
 
 
-def _article(where: str, texts: Sequence[str], count: int) -> str:
-    spans = "".join(f"<span>{escape(text)}</span>" for text in texts)
+def _article(where: str, texts: Sequence[str], count: int) -> Html:
+    spans = join(*(tag("span", text) for text in texts))
     more = f" … ({count:,} tokens)" if count > len(texts) else ""
-    return f'<article><h4>{escape(where)}</h4><blockquote class="tokens">{spans}{more}</blockquote></article>'
+    return tag("article", tag("h4", where), tag("blockquote.tokens", spans, more))

@@ -12,7 +12,6 @@ significantly worse model, so models without a significant difference share rank
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from html import escape
 from typing import Any, Literal
 
 from tokenmill import storage
@@ -24,7 +23,8 @@ from tokenmill.evaluation.metrics import Estimate, mean_of
 from tokenmill.evaluation.uncertainty import interval
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports, role
-from tokenmill.html.page import page_section, whole_page
+from tokenmill.html.markup import Html, join, tag
+from tokenmill.html.page import card, full_page
 from tokenmill.values import added
 
 __all__ = [
@@ -42,7 +42,7 @@ __all__ = [
 Scores = Mapping[str, Estimate]
 """Benchmark -> score of a model."""
 
-_SCRIPT = """<script>
+_SCRIPT = Html("""<script>
 for (const button of document.querySelectorAll("th button")) button.onclick = () => {
   const head = button.parentElement, table = head.closest("table"), place = head.cellIndex
   const down = head.getAttribute("aria-sort") !== "descending"
@@ -52,15 +52,15 @@ for (const button of document.querySelectorAll("th button")) button.onclick = ()
   const order = (a, b) => isNaN(key(a)) || isNaN(key(b)) ? key(a).localeCompare(key(b)) : key(a) - key(b)
   table.tBodies[0].append(...[...table.tBodies[0].rows].sort((a, b) => down ? order(b, a) : order(a, b)))
 }
-</script>"""
-_STYLE = """<style>
+</script>""")
+_STYLE = Html("""<style>
 th button { font: inherit; color: inherit; background: none; border: 0; padding: 0; cursor: pointer }
 th[aria-sort] button { color: var(--ink); font-weight: 600 }
 th[aria-sort=descending] button::after { content: " ▾" }
 th[aria-sort=ascending] button::after { content: " ▴" }
 th button { text-align: left } td { white-space: nowrap }
 td svg { display: inline-block; vertical-align: middle; max-width: none; height: 14px }
-</style>"""
+</style>""")
 _WIDTH, _HEIGHT = 150, 14
 
 
@@ -255,7 +255,7 @@ def rank_models(
 
 def page(
     board: Sequence[LeaderboardEntry], config: LeaderboardConfig, results: scorecard.Models | None = None
-) -> str:
+) -> Html:
     """The HTML page; with the models' results it has their scorecard too."""
     benchmarks = sorted({name for entry in board for name in entry.scores})
     heads = ["place", "model", "mean", "", *(name.replace("_", " ") for name in benchmarks)]
@@ -265,8 +265,8 @@ def page(
         _row(entry, benchmarks, _whisker(entry.mean.value, limit, ends))
         for entry, limit in zip(board, limits, strict=True)
     )
-    head = "".join(f"<th>{f'<button>{escape(name)}</button>' if name else ''}</th>" for name in heads)
-    table = f"<thead><tr>{head}</tr></thead><tbody>{''.join(rows)}</tbody>"
+    head = join(*(tag("th", tag("button", name) if name else "") for name in heads))
+    table = join(tag("thead", tag("tr", head)), tag("tbody", *rows))
     note = (
         f"{config.metric.replace('_', ' ') or 'the primary metric of each benchmark'}, in percent, with "
         f"standard errors; lines are {config.confidence:.0%} confidence intervals of the mean. "
@@ -276,24 +276,22 @@ def page(
         note += " The mean is that of CORE's centered accuracies."
     body = [
         _STYLE,
-        f'<header><p class="kicker">tokenmill</p><h1>{escape(config.title)}</h1></header>',
-        page_section(
+        tag("header", tag("p.kicker", "tokenmill"), tag("h1", config.title)),
+        card(
             f"{_count(len(board), 'model')}, {_count(len(benchmarks), 'benchmark')}",
-            f'<p class="quiet">{escape(note)}</p><div class="scroll"><table>{table}</table></div>'
-            if board
-            else "",
+            join(tag("p.quiet", note), tag("div.scroll", tag("table", table))) if board else Html(),
         ),
-        scorecard.section(results, config.fixes) if results else "",
+        scorecard.section(results, config.fixes) if results else Html(),
         _SCRIPT,
     ]
-    return whole_page(config.title, body)
+    return full_page(config.title, body)
 
 
 def _count(number: int, noun: str) -> str:
     return f"{number} {noun}{'s' * (number != 1)}"
 
 
-def _row(entry: LeaderboardEntry, benchmarks: Iterable[str], whisker: str) -> str:
+def _row(entry: LeaderboardEntry, benchmarks: Iterable[str], whisker: Html) -> Html:
     cells = [
         (str(entry.first), _rank_range(entry)),
         (entry.name, entry.name),
@@ -303,20 +301,23 @@ def _row(entry: LeaderboardEntry, benchmarks: Iterable[str], whisker: str) -> st
         (str(entry.scores[name].value), percent(entry.scores[name])) if name in entry.scores else ("-1", "–")
         for name in benchmarks
     ]
-    tags = [f'<td data-value="{escape(value)}">{escape(text)}</td>' for value, text in (*cells, *scores)]
-    tags.insert(3, f'<td data-value="{entry.mean.value}">{whisker}</td>')
-    return f"<tr>{''.join(tags)}</tr>"
+    tags = [tag("td", text, data_value=value) for value, text in (*cells, *scores)]
+    tags.insert(3, tag("td", whisker, data_value=entry.mean.value))
+    return tag("tr", *tags)
 
 
-def _whisker(value: float, limit: tuple[float, float], ends: tuple[float, float]) -> str:
+def _whisker(value: float, limit: tuple[float, float], ends: tuple[float, float]) -> Html:
     """The interval as a line, with a dot at the value; all rows share the scale."""
     span = (ends[1] - ends[0]) or 1.0
     low, middle, high = (
         round(6 + (_WIDTH - 12) * (at - ends[0]) / span, 1) for at in (limit[0], value, limit[1])
     )
     y = _HEIGHT / 2
-    return (
-        f'<svg width="{_WIDTH}" height="{_HEIGHT}" aria-hidden="true">'
-        f'<line class="curve c0" x1="{low}" x2="{high}" y1="{y}" y2="{y}"/>'
-        f'<circle class="dot c0" cx="{middle}" cy="{y}" r="4"/></svg>'
+    return tag(
+        "svg",
+        tag("line.curve.c0", x1=low, x2=high, y1=y, y2=y),
+        tag("circle.dot.c0", cx=middle, cy=y, r="4"),
+        width=_WIDTH,
+        height=_HEIGHT,
+        aria_hidden="true",
     )

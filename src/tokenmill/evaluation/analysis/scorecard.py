@@ -3,13 +3,13 @@
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
-from html import escape
 from typing import Any, Literal
 
 from tokenmill.evaluation.analysis.signal import LOWER_IS_BETTER
 from tokenmill.evaluation.grading.diagnosis import counts_of
 from tokenmill.evaluation.metrics import Estimate, mean, mean_of
-from tokenmill.html.page import page_section, table
+from tokenmill.html.markup import Html, join, tag
+from tokenmill.html.page import card, table
 from tokenmill.html.units import counted
 
 __all__ = [
@@ -272,7 +272,7 @@ def warnings_of(models: Models, fixes: Fixes = "job") -> list[str]:
     return warnings
 
 
-def section(models: Models, fixes: Fixes = "job") -> str:
+def section(models: Models, fixes: Fixes = "job") -> Html:
     """The table and the warnings as a section of a page."""
-    notes = "".join(f"<p>Warning: {escape(text)}</p>" for text in warnings_of(models, fixes))
-    return page_section(TITLE, table(*table_of(models)) + notes)
+    notes = join(*(tag("p", f"Warning: {text}") for text in warnings_of(models, fixes)))
+    return card(TITLE, join(table(*table_of(models)), notes))

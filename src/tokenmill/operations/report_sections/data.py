@@ -1,23 +1,23 @@
 """The data of a run: the documents that each job and block has kept and dropped."""
 
 from collections.abc import Mapping, Sequence
-from html import escape
 from typing import Any
 
 from tokenmill.html import units
-from tokenmill.html.page import meter, page_section
+from tokenmill.html.markup import Html, join, scrolling_table, tag
+from tokenmill.html.page import card, meter
 from tokenmill.operations.funnel import list_content, remaining_shares
 from tokenmill.operations.report_sections.parts import segment
 
 __all__ = ["data_html"]
 
 
-def data_html(report: Mapping[str, Any]) -> str:
+def data_html(report: Mapping[str, Any]) -> Html:
     """Return the section with the funnel; empty if the run has no documents."""
-    return page_section("From documents to results", _funnel(report["funnel"], report["jobs"]))
+    return card("From documents to results", _funnel(report["funnel"], report["jobs"]))
 
 
-def _funnel(rows: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]]) -> str:
+def _funnel(rows: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]]) -> Html:
     """Documents and bytes that each job keeps, with its drop reasons."""
     largest = {
         "documents": max((max(row["documents_in"], row["documents"]) for row in rows), default=0),
@@ -32,43 +32,49 @@ def _funnel(rows: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]]
         documents = meter(row["documents"], largest["documents"], "c0", text)
         written = meter(row["bytes"], largest["bytes"], "c1", units.size(row["bytes"]))
         lines.append(
-            f'<tr><th><a href="#job-{escape(row["name"])}">{escape(row["name"])}</a></th>'
-            f'<td data-label="documents kept">{documents}</td><td data-label="bytes written">{written}</td>'
-            f'<td class="quiet">{escape(dropped)}</td></tr>'
+            tag(
+                "tr",
+                tag("th", tag("a", row["name"], href=f"#job-{row['name']}")),
+                tag("td", documents, data_label="documents kept"),
+                tag("td", written, data_label="bytes written"),
+                tag("td.quiet", dropped),
+            )
         )
     if not lines:
-        return ""
-    return (
-        '<div class="scroll"><table class="funnel"><thead><tr><th>job</th><th>documents kept</th>'
-        f"<th>bytes written</th><th>dropped</th></tr></thead><tbody>{''.join(lines)}</tbody></table></div>"
-        f"{_block_funnel(rows, jobs)}{_content_funnel(rows)}"
-    )
+        return Html()
+    table = scrolling_table(["job", "documents kept", "bytes written", "dropped"], lines, "funnel")
+    return join(table, _block_funnel(rows, jobs), _content_funnel(rows))
 
 
-def _content_funnel(rows: Sequence[Mapping[str, Any]]) -> str:
+def _content_funnel(rows: Sequence[Mapping[str, Any]]) -> Html:
     """Documents that each job keeps of each kind of content."""
     lines = []
     for row in list_content(rows):
         kept, num_in = row["documents"], row["documents_in"]
         dropped = ", ".join(f"{reason} {count:,}" for reason, count in row["dropped"])
         lines.append(
-            f'<tr><th>{escape(row["kind"])}&nbsp;<span class="quiet">{escape(row["job"])}</span></th>'
-            f'<td data-label="documents kept"><div class="meter">{segment("c0", kept, num_in)}'
-            f"{segment('bad', num_in - kept, num_in)}</div>"
-            f"<span>{kept:,} of {num_in:,}, {units.percent(kept, num_in)}</span></td>"
-            f'<td class="quiet">{escape(dropped)}</td></tr>'
+            tag(
+                "tr",
+                tag("th", f"{row['kind']}\N{NO-BREAK SPACE}", tag("span.quiet", row["job"])),
+                tag(
+                    "td",
+                    tag("div.meter", segment("c0", kept, num_in), segment("bad", num_in - kept, num_in)),
+                    tag("span", f"{kept:,} of {num_in:,}, {units.percent(kept, num_in)}"),
+                    data_label="documents kept",
+                ),
+                tag("td.quiet", dropped),
+            )
         )
     if not lines:
-        return ""
-    return (
-        '<h3>By kind of content</h3><div class="scroll"><table class="funnel blocks"><thead><tr>'
-        f"<th>content</th><th>documents kept</th><th>dropped</th></tr></thead><tbody>{''.join(lines)}</tbody>"
-        '</table></div><p class="quiet">A document counts under each kind that it has, and as prose if it '
-        "has no other.</p>"
+        return Html()
+    return join(
+        tag("h3", "By kind of content"),
+        scrolling_table(["content", "documents kept", "dropped"], lines, "funnel.blocks"),
+        tag("p.quiet", "A document counts under each kind that it has, and as prose if it has no other."),
     )
 
 
-def _block_funnel(rows: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]]) -> str:
+def _block_funnel(rows: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]]) -> Html:
     """Documents that each block keeps, as a share of its input and of the whole run."""
     blocks = [(row["name"], block) for row in rows for block in row.get("blocks", ())]
     lines = []
@@ -81,18 +87,24 @@ def _block_funnel(rows: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str,
         size = f"{units.size(block['bytes'])}, {units.percent(block['bytes'], block['bytes_in'])}"
         written = meter(block["bytes"], max(block["bytes_in"], block["bytes"]), "c1", size)
         lines.append(
-            f'<tr><th>{escape(block["name"])} <span class="quiet">{escape(job)}</span></th>'
-            f'<td data-label="documents kept"><div class="meter">{segment("c0", after, 1)}'
-            f"{segment('bad', before - after, 1)}</div><span>{text}</span></td>"
-            f'<td data-label="text kept">{written}</td>'
-            f'<td class="quiet">{escape(dropped)}</td></tr>'
+            tag(
+                "tr",
+                tag("th", f"{block['name']} ", tag("span.quiet", job)),
+                tag(
+                    "td",
+                    tag("div.meter", segment("c0", after, 1), segment("bad", before - after, 1)),
+                    tag("span", text),
+                    data_label="documents kept",
+                ),
+                tag("td", written, data_label="text kept"),
+                tag("td.quiet", dropped),
+            )
         )
-    return (
-        '<h3>Block by block</h3><div class="scroll"><table class="funnel blocks"><thead><tr><th>block</th>'
-        "<th>documents kept</th><th>text kept</th><th>dropped</th></tr></thead>"
-        f"<tbody>{''.join(lines)}</tbody></table></div>"
-        '<p class="quiet"><i class="key c0"></i>kept <i class="key bad"></i>dropped here; text is what is '
-        "kept, and its share of the input text</p>"
-        if blocks
-        else ""
+    if not blocks:
+        return Html()
+    explanation = "text is what is kept, and its share of the input text"
+    return join(
+        tag("h3", "Block by block"),
+        scrolling_table(["block", "documents kept", "text kept", "dropped"], lines, "funnel.blocks"),
+        tag("p.quiet", tag("i.key.c0"), "kept ", tag("i.key.bad"), f"dropped here; {explanation}"),
     )

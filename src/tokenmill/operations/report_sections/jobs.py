@@ -1,11 +1,11 @@
 """The section of one job: its figures, counters, outputs and definition."""
 
 from collections.abc import Mapping
-from html import escape
 from typing import Any
 
 from tokenmill.html import units
-from tokenmill.html.page import details, figure_grid, table
+from tokenmill.html.markup import Html, join, tag
+from tokenmill.html.page import collapsed, figure_grid, table
 from tokenmill.operations.curves.stored import is_curve, other_curves, training_curves
 from tokenmill.operations.report_sections.parts import (
     fact_list,
@@ -17,7 +17,7 @@ from tokenmill.storage import dump_json
 __all__ = ["job_html"]
 
 
-def job_html(job: Mapping[str, Any], reported: float) -> str:
+def job_html(job: Mapping[str, Any], reported: float) -> Html:
     """Return the section ``#job-NAME`` for one of a report's ``jobs``; ``reported`` is the report's time."""
     facts = [
         f"{job['done']} of {units.counted(job['num_shards'], 'shard')} done" if job["num_shards"] else "",
@@ -28,17 +28,25 @@ def job_html(job: Mapping[str, Any], reported: float) -> str:
         if job["num_outputs"]
         else "",
     ]
-    known = "".join(f"<span>{escape(fact)}</span>" for fact in facts if fact and job["outcomes"])
+    known = join(*(tag("span", fact) for fact in facts if fact and job["outcomes"]))
     values = {"entry": job["entry"], "folder": job["folder"], "identity": job["identity"]}
     config = preformatted(dump_json(job["config"], indent=2).decode()) if job["config"] else ""
     figures = figure_grid(_choose_figures(job))
-    definition = details("Definition", fact_list(values) + config)
+    definition = collapsed("Definition", join(fact_list(values), config))
     badge = pill(job["state"], reported)
-    return (
-        f'<section id="job-{escape(job["name"])}"><h2>{escape(job["name"])} {badge}</h2>'
-        f'<p class="facts-line">{known}</p>{preformatted(job["message"]) if job["message"] else ""}{figures}'
-        f'<div class="more">{details("Counters", _counters(job["counters"]))}'
-        f"{details('Outputs', _outputs(job))}{definition}</div></section>"
+    return tag(
+        "section",
+        tag("h2", f"{job['name']} ", badge),
+        tag("p.facts-line", known),
+        preformatted(job["message"]) if job["message"] else "",
+        figures,
+        tag(
+            "div.more",
+            collapsed("Counters", _counters(job["counters"])),
+            collapsed("Outputs", _outputs(job)),
+            definition,
+        ),
+        id=f"job-{job['name']}",
     )
 
 
@@ -51,10 +59,10 @@ def _choose_figures(job: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     return figures
 
 
-def _counters(counters: Mapping[str, float]) -> str:
-    return table(["counter", "value"], counters.items()) if counters else ""
+def _counters(counters: Mapping[str, float]) -> Html:
+    return table(["counter", "value"], counters.items()) if counters else Html()
 
 
-def _outputs(job: Mapping[str, Any]) -> str:
+def _outputs(job: Mapping[str, Any]) -> Html:
     rows = [(output["name"], units.size(output["bytes"]), output["sha256"]) for output in job["outputs"]]
-    return table(["file", "size", "SHA-256"], rows, job["outputs_left_out"]) if rows else ""
+    return table(["file", "size", "SHA-256"], rows, job["outputs_left_out"]) if rows else Html()

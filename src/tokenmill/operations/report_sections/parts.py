@@ -1,9 +1,9 @@
 """Small elements that the sections of a report share."""
 
 from collections.abc import Mapping, Sequence
-from html import escape
 
 from tokenmill.html import units
+from tokenmill.html.markup import Html, join, tag
 
 __all__ = ["PASSING_STATES", "fact_list", "pill", "tiles"]
 
@@ -11,32 +11,30 @@ PASSING_STATES = ("waiting", "planned", "running")
 """States that may end without a new report, since a driver that is killed writes none."""
 
 
-def tiles(figures: Sequence[tuple[str, str]]) -> str:
+def tiles(figures: Sequence[tuple[str, str]]) -> Html:
     """Return a row of key figures, each given as value and label."""
-    cells = "".join(
-        f"<div><b>{escape(value)}</b><span>{escape(label)}</span></div>" for value, label in figures
-    )
-    return f'<div class="tiles">{cells}</div>' if cells else ""
+    cells = join(*(tag("div", tag("b", value), tag("span", label)) for value, label in figures))
+    return tag("div.tiles", cells) if cells else Html()
 
 
-def fact_list(facts: Mapping[str, str]) -> str:
+def fact_list(facts: Mapping[str, str]) -> Html:
     """Return a list of names and values, without the empty ones."""
-    rows = (f"<dt>{escape(key)}</dt><dd>{escape(value)}</dd>" for key, value in facts.items() if value)
-    return f'<dl class="facts">{"".join(rows)}</dl>'
+    rows = (join(tag("dt", key), tag("dd", value)) for key, value in facts.items() if value)
+    return tag("dl.facts", *rows)
 
 
-def pill(state: str, reported: float) -> str:
+def pill(state: str, reported: float) -> Html:
     """Return the badge of a state; one that may have ended since the report names its time."""
     text = f"was {state} at {units.moment(reported)}" if state in PASSING_STATES else state
-    return f'<span class="pill {escape(state)}">{escape(text)}</span>'
+    return tag(f"span.pill.{state}", text)
 
 
-def segment(colour: str, part: float, whole: float) -> str:
+def segment(colour: str, part: float, whole: float) -> Html:
     """Return a part of a meter; ``colour`` is a CSS class."""
     share = 100 * max(0.0, part) / whole if whole else 0
-    return f'<i class="{colour}" style="width:{share:.2f}%"></i>' if share else ""
+    return tag(f"i.{colour}", style=f"width:{share:.2f}%") if share else Html()
 
 
-def preformatted(text: str) -> str:
+def preformatted(text: str) -> Html:
     """Return a block that keeps the lines of a text."""
-    return f"<pre>{escape(text)}</pre>"
+    return tag("pre", text)

@@ -1,11 +1,11 @@
 """The results of a run: what it has made, its curves, its scores and its samples."""
 
 from collections.abc import Mapping, Sequence
-from html import escape
 from typing import Any
 
 from tokenmill.html import units
-from tokenmill.html.page import figure_grid, page_section
+from tokenmill.html.markup import Html, join, tag
+from tokenmill.html.page import card, figure_grid
 from tokenmill.operations.curves.stored import is_curve, training_curves
 from tokenmill.operations.report_sections.consent import consent_figures
 from tokenmill.operations.report_sections.parts import tiles
@@ -21,7 +21,7 @@ _MAX_OUTPUTS = 12
 _Job = Mapping[str, Any]
 
 
-def results_html(report: Mapping[str, Any], *, with_curves: bool = True, with_summary: bool = True) -> str:
+def results_html(report: Mapping[str, Any], *, with_curves: bool = True, with_summary: bool = True) -> Html:
     """Return key figures, outputs, the curves of trainings, scores and samples; empty if there are none.
 
     ``with_summary=False`` leaves out key figures, outputs and opt-outs, for a page that has them elsewhere.
@@ -30,25 +30,25 @@ def results_html(report: Mapping[str, Any], *, with_curves: bool = True, with_su
     figures = _choose_figures(report["jobs"])
     sections = [
         key_figures_html(report) if with_summary else "",
-        page_section("Sweep", figure_grid(report["sweep"]["figures"])) if "sweep" in report else "",
-        page_section("Training", "".join(map(_training, jobs))) if with_curves else "",
-        page_section("Results", figure_grid([each for each in figures if each["kind"] != "texts"])),
+        card("Sweep", figure_grid(report["sweep"]["figures"])) if "sweep" in report else "",
+        card("Training", join(*map(_training, jobs))) if with_curves else "",
+        card("Results", figure_grid([each for each in figures if each["kind"] != "texts"])),
         opt_outs_html(report) if with_summary else "",
-        page_section("Samples", figure_grid([each for each in figures if each["kind"] == "texts"])),
+        card("Samples", figure_grid([each for each in figures if each["kind"] == "texts"])),
     ]
-    return "".join(sections)
+    return join(*sections)
 
 
-def key_figures_html(report: Mapping[str, Any]) -> str:
+def key_figures_html(report: Mapping[str, Any]) -> Html:
     """Return the tiles of key figures, and the list of outputs."""
     jobs = _list_shown_jobs(report)
-    return tiles([*_model_tiles(jobs), *_data_tiles(jobs, report["funnel"])]) + _outputs(jobs)
+    return join(tiles([*_model_tiles(jobs), *_data_tiles(jobs, report["funnel"])]), _outputs(jobs))
 
 
-def opt_outs_html(report: Mapping[str, Any]) -> str:
+def opt_outs_html(report: Mapping[str, Any]) -> Html:
     """Return the section with each job's opt-outs; empty if no job reads pages or filters by consent."""
     figures = [each for job in report["jobs"] for each in consent_figures(job)]
-    return page_section("Opt-outs", figure_grid(figures))
+    return card("Opt-outs", figure_grid(figures))
 
 
 def _list_shown_jobs(report: Mapping[str, Any]) -> list[_Job]:
@@ -93,32 +93,31 @@ def _data_tiles(jobs: Sequence[_Job], funnel: Sequence[Mapping[str, Any]]) -> li
     return found
 
 
-def _outputs(jobs: Sequence[_Job]) -> str:
+def _outputs(jobs: Sequence[_Job]) -> Html:
     """Return the models and the outputs of the last jobs, by the names that other recipes read them with."""
     items = [
-        f"<span><code>{escape(job['name'])}.{escape(port)}</code> {units.size(num_bytes)}</span>"
+        tag("span", tag("code", f"{job['name']}.{port}"), f" {units.size(num_bytes)}")
         for job in jobs
         for port, num_bytes in job.get("port_bytes", {}).items()
         if job["state"] == "complete" and port not in job["released"]
         if job["is_last"] or port in _PRODUCT_PORTS
     ]
-    more = f"<span>and {len(items) - _MAX_OUTPUTS:,} more</span>" if len(items) > _MAX_OUTPUTS else ""
-    listed = "".join(items[:_MAX_OUTPUTS])
-    return f'<p class="facts-line outputs"><b>Outputs</b>{listed}{more}</p>' if items else ""
+    more = tag("span", f"and {len(items) - _MAX_OUTPUTS:,} more") if len(items) > _MAX_OUTPUTS else ""
+    listed = join(*items[:_MAX_OUTPUTS])
+    return tag("p.facts-line.outputs", tag("b", "Outputs"), listed, more) if items else Html()
 
 
-def _training(job: _Job) -> str:
+def _training(job: _Job) -> Html:
     figures = training_curves(job)
     notes = list(job.get("curve_notes", ()))
     if not figures and not notes:
-        return ""
+        return Html()
     if job["state"] != "complete" and job.get("training"):
         notes.insert(0, f"So far: {progress_label(job['training'])}.")
-    name = escape(job["name"])
-    sentences = "".join(f'<p class="quiet">{escape(note)}</p>' for note in notes)
-    return (
-        f'<article class="training"><h3><a href="#job-{name}">{name}</a></h3>'
-        f"{sentences}{figure_grid(figures)}</article>"
+    name = job["name"]
+    sentences = join(*(tag("p.quiet", note) for note in notes))
+    return tag(
+        "article.training", tag("h3", tag("a", name, href=f"#job-{name}")), sentences, figure_grid(figures)
     )
 
 

@@ -1,11 +1,11 @@
 """The warnings of all jobs of a run, for the top of its report and for the notification of its end."""
 
 from collections.abc import Mapping
-from html import escape
 from typing import Any
 
 from tokenmill.executors.documents.watch import SKIPPED_COUNTER, SKIPPED_TITLE
-from tokenmill.html.page import details
+from tokenmill.html.markup import Html, join, tag
+from tokenmill.html.page import collapsed
 from tokenmill.html.units import counted
 from tokenmill.operations.funnel import language_warnings
 from tokenmill.operations.report_sections.consent import consent_figures
@@ -42,11 +42,11 @@ def _has_warnings(figure: Mapping[str, Any]) -> bool:
     return bool(figure["columns"] == ["warning"] or figure["title"].startswith(UNCHECKED_TITLE))
 
 
-def warnings_html(report: Mapping[str, Any]) -> str:
+def warnings_html(report: Mapping[str, Any]) -> Html:
     """Return the notice of a run's warnings; nothing if it has none."""
-    lines = [f"<p>{escape(text)}</p>" for text in list_warnings(report)]
+    lines = [tag("p", text) for text in list_warnings(report)]
     if not lines:
-        return ""
-    shown = "".join(lines[:_MAX_SHOWN])
-    more = details(f"{len(lines) - _MAX_SHOWN:,} more", "".join(lines[_MAX_SHOWN:]))
-    return f'<div class="run-warnings"><b>{counted(len(lines), "warning")}</b>{shown}{more}</div>'
+        return Html()
+    shown = join(*lines[:_MAX_SHOWN])
+    more = collapsed(f"{len(lines) - _MAX_SHOWN:,} more", join(*lines[_MAX_SHOWN:]))
+    return tag("div.run-warnings", tag("b", counted(len(lines), "warning")), shown, more)

@@ -1,11 +1,11 @@
 """The execution of a run: failures, goodput, events, the job graph, the timeline and resource usage."""
 
 from collections.abc import Mapping, Sequence
-from html import escape
 from typing import Any
 
 from tokenmill.html import svg, units
-from tokenmill.html.page import details, meter, page_section, table
+from tokenmill.html.markup import Html, join, scrolling_table, tag
+from tokenmill.html.page import card, collapsed, meter, table
 from tokenmill.operations.planning import budget
 from tokenmill.operations.report_sections.parts import (
     preformatted,
@@ -28,7 +28,7 @@ _PART_COLOURS = {
 }
 
 
-def scheduler_html(report: Mapping[str, Any]) -> str:
+def scheduler_html(report: Mapping[str, Any]) -> Html:
     """Return the totals of a run and the sections about its execution."""
     jobs = report["jobs"]
     has_failed = any(job["state"] == "failed" for job in jobs)
@@ -36,15 +36,15 @@ def scheduler_html(report: Mapping[str, Any]) -> str:
     sections = [
         tiles(_totals(report)),
         _failures(jobs) if has_failed else "",
-        page_section("Goodput", "".join(_goodput(job) for job in jobs if job.get("training"))),
-        page_section("Events", _events(report["events"])) if "events" in report else "",
+        card("Goodput", join(*(_goodput(job) for job in jobs if job.get("training")))),
+        card("Events", _events(report["events"])) if "events" in report else "",
         "" if has_failed else _failures(jobs),  # a long training has many, from which it has recovered
         _budget(report["budget"]) if "budget" in report else "",
-        page_section("Jobs", graph),
-        page_section("Timeline", svg.timeline(report["timeline"])),
-        page_section("Resource usage", _usage(jobs, report["totals"]["usage"])),
+        card("Jobs", graph),
+        card("Timeline", svg.timeline(report["timeline"])),
+        card("Resource usage", _usage(jobs, report["totals"]["usage"])),
     ]
-    return "".join(sections)
+    return join(*sections)
 
 
 def _totals(report: Mapping[str, Any]) -> list[tuple[str, str]]:
@@ -63,44 +63,44 @@ def _totals(report: Mapping[str, Any]) -> list[tuple[str, str]]:
     ]
 
 
-def _budget(split: Mapping[str, Any]) -> str:
-    warnings = "".join(f'<p class="quiet">{escape(text)}</p>' for text in split["warnings"])
-    return page_section(budget.title_of(split), table(*budget.table_of(split)) + warnings)
+def _budget(split: Mapping[str, Any]) -> Html:
+    warnings = join(*(tag("p.quiet", text) for text in split["warnings"]))
+    return card(budget.title_of(split), join(table(*budget.table_of(split)), warnings))
 
 
-def _goodput(job: Mapping[str, Any]) -> str:
+def _goodput(job: Mapping[str, Any]) -> Html:
     """The wall-clock time of a training as one bar, and its parts."""
     training = job["training"]
-    rows = goodput_rows(training)
-    bar = "".join(
-        segment(_PART_COLOURS[part], training["seconds"][part], training["wall_seconds"]) for part, *_ in rows
-    )
-    lines = "".join(
-        f'<tr><th><i class="key {_PART_COLOURS[part]}"></i>{label}</th>'
-        f'<td class="number">{spent}</td><td class="number">{share}</td></tr>'
-        for part, label, spent, share in rows
-    )
-    return (
-        f'<article class="goodput"><h3>{escape(job["name"])}: {escape(goodput_label(training))}</h3>'
-        f'<p class="quiet">{escape(progress_label(training))}</p><div class="meter">{bar}</div>'
-        f"<table><tbody>{lines}</tbody></table></article>"
+    segments = []
+    lines = []
+    for part, label, spent, share in goodput_rows(training):
+        colour = _PART_COLOURS[part]
+        segments.append(segment(colour, training["seconds"][part], training["wall_seconds"]))
+        head = tag("th", tag(f"i.key.{colour}"), label)
+        lines.append(tag("tr", head, tag("td.number", spent), tag("td.number", share)))
+    return tag(
+        "article.goodput",
+        tag("h3", f"{job['name']}: {goodput_label(training)}"),
+        tag("p.quiet", progress_label(training)),
+        tag("div.meter", *segments),
+        tag("table", tag("tbody", *lines)),
     )
 
 
-def _events(events: Mapping[str, Any]) -> str:
+def _events(events: Mapping[str, Any]) -> Html:
     """The recent events, newest first."""
-    notes = "".join(f'<p class="quiet">{escape(problem)}</p>' for problem in events["unreadable"])
+    notes = join(*(tag("p.quiet", problem) for problem in events["unreadable"]))
     if not events["recent"]:
         return notes
-    counts = "".join(
-        f"<span>{count:,} {escape(kind.replace('_', ' '))}</span>" for kind, count in events["counts"].items()
+    counts = join(
+        *(tag("span", f"{count:,} {kind.replace('_', ' ')}") for kind, count in events["counts"].items())
     )
     rows = [
         (units.moment(event["time"]), event["kind"].replace("_", " "), event["job"], event["text"])
         for event in reversed(events["recent"])
     ]
     listed = table(["time", "kind", "job", "event"], rows, sum(events["counts"].values()) - len(rows))
-    return f'<p class="facts-line">{counts}</p><div class="events">{listed}</div>{notes}'
+    return join(tag("p.facts-line", counts), tag("div.events", listed), notes)
 
 
 def _graph_job(job: Mapping[str, Any]) -> dict[str, Any]:
@@ -110,59 +110,57 @@ def _graph_job(job: Mapping[str, Any]) -> dict[str, Any]:
     return {"name": job["name"], "state": job["state"], "parents": job["parents"], "note": note}
 
 
-def _failures(jobs: Sequence[Mapping[str, Any]]) -> str:
+def _failures(jobs: Sequence[Mapping[str, Any]]) -> Html:
     items = [_failure(job["name"], failure) for job in jobs for failure in job["failures"]]
     left_out = sum(job["failures_left_out"] for job in jobs)
     more = (
-        f'<p class="quiet">and {left_out} more: <code>tokenmill logs RUN --failed</code></p>'
+        tag("p.quiet", f"and {left_out} more: ", tag("code", "tokenmill logs RUN --failed"))
         if left_out
         else ""
     )
-    return page_section("Failures", "".join(items) + more) if items else ""
+    return card("Failures", join(*items, more)) if items else Html()
 
 
-def _failure(job: str, failure: Mapping[str, Any]) -> str:
+def _failure(job: str, failure: Mapping[str, Any]) -> Html:
     kind = f"{failure['class']}, " if failure.get("class") else ""
-    place = escape(f"{kind}attempt {failure['attempt']}, rank {failure['rank']}, {failure['host']}")
-    return (
-        f'<article class="failure"><h3>{escape(job)}, shard {failure["shard"]:d} <small>{place}</small></h3>'
-        f"{preformatted(failure['error'])}"
-        f"{details('End of its log', preformatted(failure['log_tail']))}</article>"
+    place = f"{kind}attempt {failure['attempt']}, rank {failure['rank']}, {failure['host']}"
+    return tag(
+        "article.failure",
+        tag("h3", f"{job}, shard {failure['shard']:d} ", tag("small", place)),
+        preformatted(failure["error"]),
+        collapsed("End of its log", preformatted(failure["log_tail"])),
     )
 
 
-def _usage(jobs: Sequence[Mapping[str, Any]], whole: Mapping[str, Any]) -> str:
+def _usage(jobs: Sequence[Mapping[str, Any]], whole: Mapping[str, Any]) -> Html:
     """Core-hours requested, used and wasted, memory and cost, per job and in total."""
     rows = [(job["name"], job["usage"]) for job in jobs if job["usage"]["tasks"]]
     if not rows:
-        return ""
+        return Html()
     has = {key: bool(whole[key]) for key in ("gpu_hours", "cost")}
     names = ["job", "tasks", "task time", "core-hours", "GPU-hours", "memory", "cost"]
     left_out = [name for name, key in (("GPU-hours", "gpu_hours"), ("cost", "cost")) if not has[key]]
     names = [name for name in names if name not in left_out]
-    head = "".join(f"<th>{name}</th>" for name in names)
-    shown = [(f'<a href="#job-{escape(name)}">{escape(name)}</a>', usage) for name, usage in rows]
+    shown = [(tag("a", name, href=f"#job-{name}"), usage) for name, usage in rows]
     if len(rows) > 1:
-        shown.append(("together", {**whole, "memory_bytes": 0}))
-    lines = [
-        f"<tr><th>{name}</th>"
-        + "".join(
-            f'<td data-label="{label}">{cell}</td>'
-            for label, cell in zip(names[1:], _usage_cells(usage, has), strict=True)
+        shown.append((join("together"), {**whole, "memory_bytes": 0}))
+    lines = []
+    for name, usage in shown:
+        cells = zip(names[1:], _usage_cells(usage, has), strict=True)
+        lines.append(
+            tag("tr", tag("th", name), *(tag("td", cell, data_label=label) for label, cell in cells))
         )
-        + "</tr>"
-        for name, usage in shown
-    ]
     failures = ", ".join(f"{count:,} {kind}" for kind, count in whole["failures"].items())
-    note = f"; failed and lost attempts: {escape(failures)}" if failures else ""
-    legend = (
-        '<i class="key c2"></i>used by CPUs <i class="key bad"></i>asked by attempts of which nothing is '
-        'left <i class="key"></i>the rest of the request'
+    note = f"; failed and lost attempts: {failures}" if failures else ""
+    legend = join(
+        tag("i.key.c2"),
+        "used by CPUs ",
+        tag("i.key.bad"),
+        "asked by attempts of which nothing is left ",
+        tag("i.key"),
+        "the rest of the request",
     )
-    return (
-        f'<div class="scroll"><table class="usage"><thead><tr>{head}</tr></thead>'
-        f'<tbody>{"".join(lines)}</tbody></table></div><p class="quiet">{legend}{note}</p>'
-    )
+    return join(scrolling_table(names, lines, "usage"), tag("p.quiet", legend, note))
 
 
 def _usage_cells(usage: Mapping[str, Any], has: Mapping[str, bool]) -> list[str]:
@@ -171,9 +169,13 @@ def _usage_cells(usage: Mapping[str, Any], has: Mapping[str, bool]) -> list[str]
     shares = [100 * part / requested if requested else 0 for part in (used, wasted)]
     text = f"{units.hours(requested)} asked, {units.percent(usage['used_core_hours'], requested)} used"
     text += f", {units.percent(wasted, requested)} wasted" if wasted else ""
-    hours = (
-        f'<div class="meter"><i class="c2" style="width:{shares[0]:.2f}%"></i>'
-        f'<i class="bad" style="width:{shares[1]:.2f}%"></i></div><span>{text}</span>'
+    hours = join(
+        tag(
+            "div.meter",
+            tag("i.c2", style=f"width:{shares[0]:.2f}%"),
+            tag("i.bad", style=f"width:{shares[1]:.2f}%"),
+        ),
+        tag("span", text),
     )
     memory = units.size(usage["max_rss_bytes"])
     if limit := usage["memory_bytes"]:

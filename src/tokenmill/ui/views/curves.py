@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import asdict
 
+from tokenmill.html.markup import Html, choices, join, note, section, tag
 from tokenmill.operations.training_labels import goodput_label, progress_label
-from tokenmill.ui.markup import Html, choices, join, note, section, tag
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
 from tokenmill.ui.series import AXIS_COLUMNS, MAX_SMOOTHING

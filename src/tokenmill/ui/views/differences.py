@@ -5,9 +5,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill.errors import TokenmillError
+from tokenmill.html.markup import Html, note, section, table, tag
 from tokenmill.training.planning.sizing import sized_options
 from tokenmill.training.trainer_config import SIZE_INPUT
-from tokenmill.ui.markup import Html, note, section, table, tag
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.trainings import ShownTraining
 

@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from tokenmill.html import units
+from tokenmill.html.markup import Html, choices, join, link, pill, tag
 from tokenmill.ui.catalog import RunCatalog
-from tokenmill.ui.markup import Html, choices, join, link, pill, tag
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
 from tokenmill.ui.trainings import has_curves

@@ -11,8 +11,9 @@ from tokenmill.api.evaluation_results import port_files
 from tokenmill.evaluation.metrics import choice_scores, correct
 from tokenmill.evaluation.results import show
 from tokenmill.executors.quota.marks import released_ports
-from tokenmill.ui.markup import Html, choices, join, link, note, paginate, pill, section, table, tag
+from tokenmill.html.markup import Html, choices, join, link, note, pill, section, table, tag
 from tokenmill.ui.open_run import OpenRun
+from tokenmill.ui.pagination import paginate
 from tokenmill.ui.query import Query
 from tokenmill.ui.views.scores import ScoredModel, find_scored_models, main_score
 

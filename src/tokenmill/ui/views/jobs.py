@@ -11,13 +11,14 @@ from tokenmill.executors.launch import is_queued
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.submissions import submission_of
 from tokenmill.html import units
+from tokenmill.html.markup import Html, choices, join, link, note, pill, section, table, tag
 from tokenmill.html.page import meter
 from tokenmill.operations.explain import explain
 from tokenmill.operations.job_labels import rate_label, state_label, tasks_label
 from tokenmill.operations.report_sections.jobs import job_html
 from tokenmill.operations.watch import JobView
-from tokenmill.ui.markup import Html, choices, join, link, note, paginate, pill, section, table, tag
 from tokenmill.ui.open_run import OpenRun
+from tokenmill.ui.pagination import paginate
 from tokenmill.ui.query import Query
 
 __all__: list[str] = []
@@ -45,9 +46,7 @@ def render(run: OpenRun, query: Query) -> list[Html]:
     pages = {"shards": base.address(), "figures, outputs and options": base.address(part="report")}
     if query.text("part"):
         report = run.report()
-        drawn = [
-            Html(job_html(each, report["run"]["reported"])) for each in report["jobs"] if each["name"] == job
-        ]
+        drawn = [job_html(each, report["run"]["reported"]) for each in report["jobs"] if each["name"] == job]
         return [*parts, choices(pages, "figures, outputs and options"), *drawn]
     return [*parts, choices(pages, "shards"), _explanation(run, job, job), _shard_table(run, job, query)]
 
@@ -74,10 +73,10 @@ def _shorten(text: str) -> str:
 def _progress(view: JobView) -> Html:
     if view.training:
         steps = view.training
-        return Html(meter(steps.step, steps.num_steps, "c0", f"step {steps.step:,} of {steps.num_steps:,}"))
+        return meter(steps.step, steps.num_steps, "c0", f"step {steps.step:,} of {steps.num_steps:,}")
     if (total := view.status.num_shards) is None:
         return join()
-    return Html(meter(view.status.done, total, "c0", f"shards: {view.status.done:,} of {total:,}"))
+    return meter(view.status.done, total, "c0", f"shards: {view.status.done:,} of {total:,}")
 
 
 def _explanation(run: OpenRun, job: str, target: str) -> Html:

@@ -1,8 +1,8 @@
 """The frame of a log, which the page's script fills as it grows."""
 
 from tokenmill import storage
+from tokenmill.html.markup import Html, choices, note, section, tag
 from tokenmill.ui.logs import choose_attempt
-from tokenmill.ui.markup import Html, choices, note, section, tag
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
 from tokenmill.ui.views.jobs import attempt_table, log_address

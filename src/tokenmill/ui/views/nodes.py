@@ -6,9 +6,10 @@ from dataclasses import dataclass, field
 
 from tokenmill.executors.nodes.exclusions import read_exclusions
 from tokenmill.html import units
+from tokenmill.html.markup import Html, join, note, pill, section, table
 from tokenmill.operations.report import FAILED_OUTCOMES
-from tokenmill.ui.markup import Html, join, note, paginate, pill, section, table
 from tokenmill.ui.open_run import OpenRun
+from tokenmill.ui.pagination import paginate
 from tokenmill.ui.query import Query
 
 __all__: list[str] = []

@@ -4,11 +4,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from tokenmill.html import units
+from tokenmill.html.markup import Html, note, tag
 from tokenmill.operations.report import add_curves
 from tokenmill.operations.report_sections.data import data_html
 from tokenmill.operations.report_sections.results import results_html
 from tokenmill.operations.report_sections.scheduler import scheduler_html
-from tokenmill.ui.markup import Html, note, tag
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
 
@@ -20,7 +20,7 @@ def render_results(run: OpenRun, query: Query) -> list[Html]:
     return _render(run, "results", _draw_results)
 
 
-def _draw_results(report: Mapping[str, Any]) -> str:
+def _draw_results(report: Mapping[str, Any]) -> Html:
     # The charts have a view of their own, but a key figure is the end of the last held-out curve.
     trainings = [job for job in report["jobs"] if job["training"] and not job["is_swept"]]
     wanted = [job["name"] for job in trainings[-1:] if job["state"] == "complete"]
@@ -38,10 +38,10 @@ def render_scheduler(run: OpenRun, query: Query) -> list[Html]:
     return _render(run, "attempts", scheduler_html)
 
 
-def _render(run: OpenRun, subject: str, draw: Callable[[Mapping[str, Any]], str]) -> list[Html]:
+def _render(run: OpenRun, subject: str, draw: Callable[[Mapping[str, Any]], Html]) -> list[Html]:
     report = run.report()
     reported = report["run"]["reported"]
-    content = Html(run.remember(("part of the report", subject), reported, lambda: draw(report)))
+    content = run.remember(("part of the report", subject), reported, lambda: draw(report))
     parts = [content or tag("section", note(f"This run has no {subject}."))]
     if run.now.summary.state == "running":
         renewal = "It is renewed at every event and checkpoint, and with every 5 % of a job's shards."

@@ -4,10 +4,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from tokenmill.html import units
+from tokenmill.html.markup import Html, join, link, note, pill, table, tag
 from tokenmill.html.page import meter
 from tokenmill.operations.runs.listing import RunSummary
 from tokenmill.ui.catalog import RunCatalog
-from tokenmill.ui.markup import Html, join, link, note, paginate, pill, table, tag
+from tokenmill.ui.pagination import paginate
 from tokenmill.ui.query import Query
 
 __all__: list[str] = []
@@ -81,7 +82,7 @@ def _heading(column: str, order: str, query: Query) -> Html:
 
 def _row(name: str, run: RunSummary) -> list[object]:
     message = (run.problem or run.message).partition("\n")[0][:_MAX_MESSAGE]
-    progress = Html(meter(run.progress, 1.0, "c0", f"{run.jobs_complete} of {run.num_jobs} jobs"))
+    progress = meter(run.progress, 1.0, "c0", f"{run.jobs_complete} of {run.num_jobs} jobs")
     return [
         tag("input", type="checkbox", name="pick", value=name, aria_label=f"compare {name}"),
         join(link(tag("b", name), Query().address(run=name)), note(run.recipe)),

@@ -12,8 +12,8 @@ from typing import Any
 
 from tokenmill.child_python import python_command
 from tokenmill.errors import InputError
+from tokenmill.html.markup import Html, join, link, note, section, tag
 from tokenmill.ui.catalog import RunCatalog
-from tokenmill.ui.markup import Html, join, link, note, section, tag
 from tokenmill.ui.query import Query
 from tokenmill.ui.trainings import choose_trainings
 

@@ -10,7 +10,7 @@ from tokenmill.evaluation.analysis.leaderboard import model_of
 from tokenmill.evaluation.analysis.scorecard import benchmarks_of, primary_score
 from tokenmill.evaluation.results import show
 from tokenmill.executors.quota.marks import released_ports
-from tokenmill.ui.markup import Html, join, link, note, section, table, tag
+from tokenmill.html.markup import Html, join, link, note, section, table, tag
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
 from tokenmill.ui.trainings import label_of

@@ -2,25 +2,27 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
-from typing import TypeVar
-
-from tokenmill.ui.query import Query
 
 __all__: list[str] = []
 
-Item = TypeVar("Item")
+_VOID_ELEMENTS = ("br", "input", "meta")
+_SHAPES = ("circle", "line", "path", "rect")
+"""Elements of SVG, which may close themselves."""
 
 
 class Html(str):
-    """A string that is markup already."""
+    """A string that is markup already. ``+`` and f-strings make text of it again, so use ``join``."""
 
     __slots__ = ()
 
 
 def join(*parts: object) -> Html:
     """Return the parts after each other."""
-    text = "".join(part if isinstance(part, Html) else escape(str(part)) for part in parts)
-    return Html(text.encode(errors="replace").decode())  # a lone surrogate could not be sent
+    return Html("".join(part if isinstance(part, Html) else _escape(part) for part in parts))
+
+
+def _escape(value: object) -> str:
+    return escape(str(value)).encode(errors="replace").decode()  # a lone surrogate could not be written
 
 
 def tag(selector: str, /, *children: object, **attributes: object) -> Html:
@@ -32,11 +34,13 @@ def tag(selector: str, /, *children: object, **attributes: object) -> Html:
     name, *classes = selector.split(".")
     named = ({"class": " ".join(classes)} if classes else {}) | attributes
     listed = "".join(
-        f' {key.replace("_", "-")}="{escape(str(value))}"'
-        for key, value in named.items()
-        if value is not False
+        f' {key.replace("_", "-")}="{_escape(value)}"' for key, value in named.items() if value is not False
     )
-    return Html(f"<{name}{listed}>" + ("" if name == "input" else f"{join(*children)}</{name}>"))
+    if name in _VOID_ELEMENTS:
+        return Html(f"<{name}{listed}>")
+    if name in _SHAPES and not children:
+        return Html(f"<{name}{listed}/>")
+    return Html(f"<{name}{listed}>{join(*children)}</{name}>")
 
 
 def link(text: object, address: str) -> Html:
@@ -61,9 +65,13 @@ def pill(state: str) -> Html:
 
 def table(columns: Sequence[object], rows: Iterable[Sequence[object]], kind: str = "plain") -> Html:
     """Return a table that scrolls sideways; ``kind`` is its class."""
+    return scrolling_table(columns, (tag("tr", *(tag("td", cell) for cell in row)) for row in rows), kind)
+
+
+def scrolling_table(columns: Sequence[object], rows: Iterable[Html], kind: str) -> Html:
+    """Return a ``table`` of rows that are ``tr`` elements already."""
     head = tag("thead", tag("tr", *(tag("th", column) for column in columns)))
-    body = tag("tbody", *(tag("tr", *(tag("td", cell) for cell in row)) for row in rows))
-    return tag("div.scroll", tag(f"table.{kind}", head, body))
+    return tag("div.scroll", tag(f"table.{kind}", head, tag("tbody", *rows)))
 
 
 def choices(addresses: Mapping[str, str], current: str, kind: str = "choices") -> Html:
@@ -73,16 +81,3 @@ def choices(addresses: Mapping[str, str], current: str, kind: str = "choices") -
         for label, address in addresses.items()
     )
     return tag(f"nav.{kind}", *links)
-
-
-def paginate(items: Sequence[Item], query: Query, size: int) -> tuple[Sequence[Item], Html]:
-    """Return the items of the query's page, and the links to the pages beside it."""
-    last = max(0, len(items) - 1) // size
-    page = min(query.count("page"), last)
-    shown = items[page * size : (page + 1) * size]
-    parts = [
-        link("← previous", query.address(page=page - 1)) if page else "",
-        tag("span", f"{page * size + 1:,} to {page * size + len(shown):,} of {len(items):,}"),
-        link("next →", query.address(page=page + 1)) if page < last else "",
-    ]
-    return shown, tag("nav.pages", *parts) if last else join()

@@ -1,0 +1,24 @@
+"""Long lists of a view, in pages."""
+
+from collections.abc import Sequence
+from typing import TypeVar
+
+from tokenmill.html.markup import Html, join, link, tag
+from tokenmill.ui.query import Query
+
+__all__: list[str] = []
+
+Item = TypeVar("Item")
+
+
+def paginate(items: Sequence[Item], query: Query, size: int) -> tuple[Sequence[Item], Html]:
+    """Return the items of the query's page, and the links to the pages beside it."""
+    last = max(0, len(items) - 1) // size
+    page = min(query.count("page"), last)
+    shown = items[page * size : (page + 1) * size]
+    parts = [
+        link("← previous", query.address(page=page - 1)) if page else "",
+        tag("span", f"{page * size + 1:,} to {page * size + len(shown):,} of {len(items):,}"),
+        link("next →", query.address(page=page + 1)) if page < last else "",
+    ]
+    return shown, tag("nav.pages", *parts) if last else join()
