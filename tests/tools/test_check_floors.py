@@ -102,6 +102,7 @@ BREACHES = {
         },
         "data/a.py:1: cycle",
     ),
+    "slurm": ({"cli.py": "import tokenmill.executors.backends.slurm.client\n"}, "cli.py:1: slurm"),
     "torch": ({"tokens/shards.py": "import torch.nn\n"}, "tokens/shards.py:1: torch"),
     "torch, deferred": ({"data/a.py": "def f() -> None:\n    import torch\n"}, "data/a.py:2: torch"),
     "lean": ({"training/loader.py": "import orjson\n"}, "training/loader.py:1: lean"),
