@@ -9,7 +9,7 @@ import shlex
 import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from types import FrameType
 from typing import Annotated
 
@@ -54,6 +54,8 @@ from tokenmill.executors.sites.user_settings import with_user_secrets
 from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations import report as reports
 from tokenmill.operations.planning.budget import print_budget
+from tokenmill.operations.planning.needs import estimate_seconds
+from tokenmill.operations.planning.planned_times import save_planned_seconds
 from tokenmill.operations.progress import progress
 from tokenmill.operations.results import print_next, print_results, results_of
 from tokenmill.operations.tables import print_views
@@ -158,6 +160,7 @@ def start_run(
         retry_failed=run.retry_failed,
         shows_results=run.shows_results,
         command=run.command,
+        planned_seconds=estimate_seconds(loaded, estimates, executor),
     )
     try:
         drive_run(work, run_dir, placement, telling, output)
@@ -246,6 +249,7 @@ class DriverArguments:
     relay: Callable[[], bool] | None = None
     shows_results: bool = True
     command: SavedCommand | None = None
+    planned_seconds: Mapping[str, float] = field(default_factory=dict)
 
 
 def drive_run(
@@ -287,6 +291,7 @@ def _drive_and_report(
                 save_command(run_dir, work.command)
             save_placement(run_dir, placement)
             save_notify_options(run_dir, notifier.options)
+            save_planned_seconds(run_dir, work.planned_seconds)
             watcher = Watcher(run_dir)
         latest[:] = statuses
         views = None

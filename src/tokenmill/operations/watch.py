@@ -21,6 +21,7 @@ from tokenmill.executors.run_state import JobStatus, driver_of, job_status, queu
 from tokenmill.executors.submissions import QueueAnswer
 from tokenmill.operations.cost import Usage, UsageTracker, prices_of
 from tokenmill.operations.goodput import AttemptHistory, TrainingView
+from tokenmill.operations.planning.planned_times import read_planned_seconds
 from tokenmill.telemetry import Counters
 
 __all__ = ["JobView", "Watcher", "plain"]
@@ -66,7 +67,7 @@ class JobView:
     parents: tuple[str, ...] = ()
     """Jobs that it waits for."""
     planned_seconds: float | None = None
-    """Its part of the run's time budget; None without one, and once its stage has begun."""
+    """Its part of the run's time budget, or else the plan's estimate; None once it or its stage has begun."""
 
 
 class Watcher:
@@ -81,6 +82,8 @@ class Watcher:
         self._run_url = storage.absolute(run_url)
         self._prices = prices_of(self._run_url)
         self._jobs: dict[str, _JobWatch] = {}
+        self._waiting: set[str] = set()
+        self._planned: dict[str, float] = {}
         self._due = float("-inf")
         self.queue = queue_of(self._run_url)
 
@@ -112,7 +115,18 @@ class Watcher:
             views.append(job.view(status, tuple(row["parents"])))
         now = self._clock()
         self._due = now + max(_MIN_SECONDS, 9 * (now - began))
-        return _with_budget(views, budget) if (budget := run["recipe"].get("budget")) else views
+        if budget := run["recipe"].get("budget"):
+            return _with_budget(views, budget)
+        return self._with_plan(views)
+
+    def _with_plan(self, views: Sequence[JobView]) -> list[JobView]:
+        """Give the jobs that wait their estimates, which are read again only when other jobs wait."""
+        waiting = {view.status.folder for view in views if view.status.state == "waiting"}
+        if waiting != self._waiting:
+            stored = read_planned_seconds(self._run_url) if waiting else {}
+            self._planned = {folder: stored[folder] for folder in waiting & stored.keys()}
+            self._waiting = waiting
+        return [replace(view, planned_seconds=self._planned.get(view.status.folder)) for view in views]
 
 
 def _with_budget(views: Sequence[JobView], budget: Mapping[str, Any]) -> list[JobView]:

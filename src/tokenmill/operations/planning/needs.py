@@ -99,8 +99,9 @@ def estimate_needs(
             parent = job.inputs.get("checkpoint", "").partition(".")[0]
             disk_bytes = model_bytes[job.name] = model_bytes.get(parent, preview.size.input_bytes)
         duration = _find_duration(job, preview, estimate)
+        duration = duration and _on_machine(duration, job, preview.tasks, machine)
         whole = JobNeeds(job=job, preview=preview, duration=duration, disk_bytes=disk_bytes + _RECORD_BYTES)
-        needs[job.name] = _without_progress(_on_machine(whole, machine))
+        needs[job.name] = _without_progress(whole)
     return needs | _from_budget(recipe, needs)
 
 
@@ -125,13 +126,26 @@ def _find_duration(job: Job, preview: JobPreview, estimate: JobEstimate) -> Dura
     return Duration(seconds=preview.size.seconds / num_shards * turns, basis="workload")
 
 
-def _on_machine(needs: JobNeeds, machine: Machine | None) -> JobNeeds:
+def _on_machine(duration: Duration, job: Job, num_tasks: int, machine: Machine | None) -> Duration:
     """Slow a job down if it has more threads than the machine has cores."""
-    duration = needs.duration
-    if machine is None or duration is None or needs.num_gpus or duration.basis in ("budget", "measured"):
-        return needs
-    factor = max(1.0, needs.num_threads / machine.num_cores)
-    return replace(needs, duration=replace(duration, seconds=factor * duration.seconds))
+    if machine is None or job.resources.mean_gpus or duration.basis in ("budget", "measured"):
+        return duration
+    factor = max(1.0, num_tasks * duration.num_threads / machine.num_cores)
+    return replace(duration, seconds=factor * duration.seconds)
+
+
+def estimate_seconds(
+    recipe: Recipe, estimates: Mapping[str, JobEstimate], executor: Executor
+) -> dict[str, float]:
+    """Return by name the time of each job that has an estimate of its own; no input is listed."""
+    machine = find_machine(executor)
+    seconds = {}
+    for job in recipe.jobs:
+        estimate = estimates.get(job.name)
+        if estimate and estimate.duration:
+            duration = _on_machine(estimate.duration, job, max(1, job.resources.tasks), machine)
+            seconds[job.name] = _START_SECONDS + duration.seconds
+    return seconds
 
 
 def _without_progress(needs: JobNeeds) -> JobNeeds:

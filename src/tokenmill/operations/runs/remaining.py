@@ -42,8 +42,8 @@ class RunEta:
 def estimate_run(views: Sequence[JobView]) -> RunEta:
     """Return the time until the last job ends, from views in topological order.
 
-    A running job counts with its own estimate, and a later one with its part of the run's time budget, if
-    there is one. Jobs that will not continue, and those that wait for them, are left out.
+    A running job counts with its own estimate, and a later one with its part of the run's time budget, or
+    else with the plan's estimate. Jobs that will not continue, and those that wait for them, are left out.
     """
     jobs = []
     halted: set[str] = set()

@@ -1,0 +1,37 @@
+"""The plan's estimates of a run's jobs, from which ``status`` knows the time of those that still wait.
+
+estimates.json    {"seconds": {"jobs/NAME-IDENTITY": SECONDS}}; a job that has changed since has no entry
+"""
+
+import logging
+from collections.abc import Mapping
+
+from tokenmill import storage
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.run_state import read_run
+
+__all__: list[str] = []
+
+_NAME = "estimates.json"
+_log = logging.getLogger("tokenmill")
+
+
+def save_planned_seconds(run_url: str, seconds: Mapping[str, float]) -> None:
+    """Store the times of some of a run's jobs, given by name; without any, the stored ones stay."""
+    if not seconds:
+        return
+    run_url = storage.absolute(run_url)
+    rows = read_run(run_url)["jobs"]
+    by_folder = {row["folder"]: seconds[row["name"]] for row in rows if row["name"] in seconds}
+    storage.write_atomic(storage.join(run_url, _NAME), storage.dump_json({"seconds": by_folder}))
+
+
+def read_planned_seconds(run_url: str) -> dict[str, float]:
+    """Return the stored times by the URL of their job's folder."""
+    url = storage.join(run_url, _NAME)
+    try:
+        stored = storage.read_json(url)["seconds"] if storage.exists(url) else {}
+        return {storage.join(run_url, folder): float(seconds) for folder, seconds in stored.items()}
+    except (TokenmillError, AttributeError, LookupError, TypeError, ValueError):
+        _log.warning("the time left lacks the jobs that wait, since %s cannot be read", url)
+        return {}
