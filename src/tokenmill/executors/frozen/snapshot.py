@@ -19,7 +19,6 @@ from pathlib import Path
 from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import StorageError, VersionError
-from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.archives import (
     SourceFile,
@@ -34,6 +33,7 @@ from tokenmill.executors.frozen.archives import (
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.packages import PACKAGES, installed_versions
 from tokenmill.executors.job import Job
+from tokenmill.executors.sites.site import Site
 from tokenmill.installer import upgrade_hint
 
 __all__ = [
