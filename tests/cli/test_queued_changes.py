@@ -13,6 +13,8 @@ from tokenmill.executors.backends.slurm import limits
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.sites.site import Site
+from tokenmill.operations.runs.remaining import estimate_run
+from tokenmill.operations.watch import Watcher
 
 FIRST = "run words.yaml --run-dir held --executor slurm --site site.yaml --set lines=lines.jsonl --detach"
 JOB = Job(name="long", entry="words_jobs.split", resources=Resources(time_seconds=7200))
@@ -103,3 +105,32 @@ def test_run_and_a_colleague_only_warn_of_a_changed_request(held, caplog):
     invoke("resume held --detach --set split.time_seconds=180")
     assert caplog.text.count("applies from its next submission") == 2
     assert queued("split") == before
+
+
+@pytest.mark.slow
+def test_the_time_left_has_the_plan_of_a_training_that_waits_for_its_data(held):
+    Path("texts.jsonl").write_text('{"text": "a line"}\n')
+    Path("train.yaml").write_text("""
+name: train
+inputs: {texts: texts.jsonl}
+jobs:
+  tokenizer:
+    entry: tokenmill.data.tokenize.run_train
+    inputs: {documents: texts}
+    sharding: {mode: whole}
+  tokens:
+    entry: tokenmill.data.tokenize.run
+    inputs: {documents: texts, tokenizer: tokenizer.tokenizer}
+    sharding: {over: documents}
+  train:
+    entry: tokenmill.training.trainer.run
+    inputs: {tokens: tokens.train}
+    layout: gang
+    config: {preset: smollm2-135m, seq_len: 2048, batch_size: 64, microbatch_size: 4, num_steps: 20000}
+    resources: {gpus: 1, memory_bytes: 64_000_000_000}
+""")
+    options = "train.yaml --run-dir later --executor slurm --site site.yaml"
+    plan = json.loads(CliRunner().invoke(app, f"plan {options} --json".split()).stdout)
+    invoke(f"run {options} --detach")
+    left = estimate_run(Watcher("later").poll())
+    assert left.left_seconds == pytest.approx(plan["outlooks"]["train"]["run"]["seconds"], rel=0.01)

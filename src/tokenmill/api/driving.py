@@ -17,7 +17,13 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.api.changes import changed_jobs
-from tokenmill.api.estimates import HardwareOption, check_estimates, find_excess_requests, fit_recipe
+from tokenmill.api.estimates import (
+    HardwareOption,
+    check_estimates,
+    estimate_later_pretrainings,
+    find_excess_requests,
+    fit_recipe,
+)
 from tokenmill.api.notifications import (
     Notifier,
     NotifyOptions,
@@ -153,6 +159,7 @@ def start_run(
     detach = manner.detach or manner.controller != "process"
     if detach:
         warn_of_unsaved_targets(telling)
+    later = estimate_later_pretrainings(loaded, manner.hardware, run_dir)
     work = DriverArguments(
         recipe=with_secrets(loaded, executor),
         executor=executor,
@@ -160,7 +167,7 @@ def start_run(
         retry_failed=run.retry_failed,
         shows_results=run.shows_results,
         command=run.command,
-        planned_seconds=estimate_seconds(loaded, estimates, executor),
+        planned_seconds=estimate_seconds(loaded, estimates | later, executor),
     )
     try:
         drive_run(work, run_dir, placement, telling, output)

@@ -11,7 +11,7 @@ import typer
 from tokenmill import config, recipes, storage
 from tokenmill.api.options import print_warning
 from tokenmill.checkpoint_index import list_steps
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.evaluation.grading.sandbox_warnings import check_sandboxes
 from tokenmill.executors.backends.capabilities import ChecksRequests
 from tokenmill.executors.graph import Node, lay_out, source_of
@@ -30,6 +30,7 @@ from tokenmill.executors.planning.estimate import (
     problem_text,
 )
 from tokenmill.executors.planning.hardware import Hardware, read_run_hardware
+from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.record.files import has_manifest
 from tokenmill.executors.sources import Source
 from tokenmill.operations.tables import print_table
@@ -91,6 +92,27 @@ def estimate_jobs(
         if estimate := estimate_job(function, config.build(cls, job.config, job.name), request):
             by_job[job.name] = estimate
     return by_job
+
+
+def estimate_later_pretrainings(recipe: Recipe, hardware: str, run_dir: str) -> dict[str, JobEstimate]:
+    """Return the estimates of the pretrainings on GPUs that wait for another job, for the run's ETA.
+
+    Those on CPUs are left out, since their estimate would delay a run that may itself be short.
+    """
+    trainings = [
+        job.name
+        for job in recipe.jobs
+        if job.resources.mean_gpus and role_of_entry(job.entry).name == "pretraining"
+    ]
+    if recipe.budget or not trainings:
+        return {}
+    nodes = lay_out(recipe, storage.absolute(run_dir))
+    complete = _complete(nodes)
+    wanted = {name for name in trainings if not complete.issuperset(nodes[name].parents)}
+    try:
+        return estimate_jobs(recipe, hardware, nodes.keys() - wanted, run_dir) if wanted else {}
+    except TokenmillError:  # the ETA then names the jobs that it leaves out, and `plan` gives the reason
+        return {}
 
 
 def estimate_imports(recipe: Recipe, skipped: Collection[str]) -> dict[str, JobEstimate]:
