@@ -12,7 +12,7 @@ from pathlib import Path
 from tokenmill.environment import variable
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import run_client
-from tokenmill.executors.backends.slurm.hostlist import expand_hostlist
+from tokenmill.executors.sites.hostlist import expand_hostlist
 
 __all__ = [
     "NO_FOLDER",
