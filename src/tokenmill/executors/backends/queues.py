@@ -12,4 +12,6 @@ def queue_access(executor: Executor | None = None) -> ReachesQueue:
 
     ``status`` and ``ui`` have no executor: that of a run may be code and files of another user.
     """
-    return executor if isinstance(executor, ReachesQueue) else SlurmQueue()
+    if isinstance(executor, ReachesQueue):
+        return executor
+    return SlurmQueue()
