@@ -10,7 +10,8 @@ from collections.abc import Awaitable, Callable
 from fastapi import Request
 from fastapi.responses import HTMLResponse, PlainTextResponse, Response
 
-from tokenmill.html.page import whole_page
+from tokenmill.html.markup import Html
+from tokenmill.html.page import full_page
 
 __all__: list[str] = []
 
@@ -24,13 +25,15 @@ _HEADERS = {
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
-_TOKEN_PAGE = whole_page(
+_TOKEN_PAGE = full_page(
     "tokenmill",
     [
-        "<section><h1>This page needs a token</h1><p>Open the address that <code>tokenmill ui</code> has "
-        "printed, or paste the token from its end. Each start of the command has a new token.</p>"
-        '<form><input name="token" type="password" aria-label="token" autofocus> <button>Open</button></form>'
-        "</section>"
+        Html(
+            "<section><h1>This page needs a token</h1><p>Open the address that <code>tokenmill ui</code> "
+            "has printed, or paste the token from its end. Each start of the command has a new "
+            'token.</p><form><input name="token" type="password" aria-label="token" autofocus> '
+            "<button>Open</button></form></section>"
+        )
     ],
 )
 
