@@ -6,13 +6,14 @@ import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
-from tokenmill import __version__, storage
+from tokenmill import __version__
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.backend import ModelBackend, Question, open_backend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.grading.answers import ONLY_REASONING, PYTHON, TIMEOUT, check_judge
 from tokenmill.evaluation.grading.replies import opened_reasoning
 from tokenmill.evaluation.grading.sandbox import Sandbox
+from tokenmill.evaluation.headers import dump_journal_key
 from tokenmill.evaluation.journal import Journal
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import DETAILS_VERSION, duplicate_item_error
@@ -100,7 +101,7 @@ def _warn_of_server_defaults(backend: ModelBackend, questions: Sequence[Question
 
 def _journal_key(header: Record) -> bytes:
     """The header that reusable records were made under; older journals, of CPUs, name no device."""
-    return storage.dump_json(
+    return dump_journal_key(
         {key: value for key, value in header.items() if (key, value) != ("device", "cpu")}
     )
 

@@ -8,13 +8,13 @@ With ``sharding: {each: checkpoint, over: items}`` each checkpoint gets its own 
 file in ``results/``. See ``results`` for the formats, and ``journal`` for resuming an interrupted attempt.
 """
 
-import json
 from collections.abc import Sequence
 
 from tokenmill import storage
-from tokenmill.errors import IdentityError, InputError
+from tokenmill.errors import InputError
 from tokenmill.evaluation.analysis.tracking import track_results
 from tokenmill.evaluation.evaluate_config import DetailsMergeConfig, EvaluateConfig
+from tokenmill.evaluation.headers import merge_headers
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details, report, summarise
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
@@ -96,30 +96,17 @@ def run_merge(config: DetailsMergeConfig, task: Task) -> None:
         InputError: an item was scored twice, or there is nothing.
     """
     del config
-    headers: dict[str, Record] = {}
+    headers: dict[str, dict[str, Record]] = {}
     records: dict[str, list[Record]] = {}
-    devices: dict[str, set[str]] = {}
-    sources: dict[str, dict[str, str]] = {}
     for piece in task.inputs("details"):
         header, shard_records = read_details(piece)
         name = piece.name.rpartition("/")[0].partition("/")[2]
         records.setdefault(name, []).extend(shard_records)
-        if "device" in header:  # in one dtype, devices differ by rounding alone
-            devices.setdefault(name, set()).add(header.pop("device"))
-        sources.setdefault(name, {}).update(header.pop("sources", {}))  # a shard names those that it read
-        if header != headers.setdefault(name, header):
-            raise IdentityError(
-                "details of different evaluations",
-                where=piece.name,
-                expected=json.dumps(headers[name], sort_keys=True),
-                got=json.dumps(header, sort_keys=True),
-            )
+        headers.setdefault(name, {})[piece.url] = header
     if not headers:
         raise InputError("no details to merge", where="details")
-    for name, header in headers.items():
-        device = {"device": ", ".join(sorted(devices[name]))} if name in devices else {}
-        fetched = {"sources": sources[name]} if sources[name] else {}
-        _write_results(header | device | fetched, records[name], task, name)
+    for name, by_file in headers.items():
+        _write_results(merge_headers(by_file, "details"), records[name], task, name)
 
 
 def _write_results(header: Record, records: Sequence[Record], task: Task, name: str) -> None:

@@ -30,6 +30,7 @@ from tokenmill.evaluation.harness.folder import (
     readable,
     split_conversations,
 )
+from tokenmill.evaluation.headers import dump_journal_key
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.scoring import encode_choices, windows
 from tokenmill.evaluation.tasks.items import Problem
@@ -73,7 +74,7 @@ def answer_shard(
             "chat_template_kwargs": template_kwargs,
         }
         questions: Sequence[Any] = items
-        records = evaluate_resumably(questions, _Backend(**vars(backend)), task, storage.dump_json(header))
+        records = evaluate_resumably(questions, _Backend(**vars(backend)), task, dump_journal_key(header))
     if task.rank == 0:
         update_counters(records, task)
     return header, records

@@ -21,6 +21,7 @@ from tokenmill.evaluation.harness.catalog import harness_version
 from tokenmill.evaluation.harness.config import HarnessConfig
 from tokenmill.evaluation.harness.folder import HarnessItem, lines_of, read_manifest
 from tokenmill.evaluation.harness.grading import GradedTask, grade, results_of
+from tokenmill.evaluation.headers import merge_headers
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details, report
 from tokenmill.executors.job import Piece, Task
@@ -176,15 +177,9 @@ def _read_answers(pieces: Sequence[Piece]) -> tuple[Record, dict[tuple[str, str]
     shards = [read_details(piece) for piece in pieces]
     if not shards:
         raise InputError("no answers to score", where="inputs.answers")
-    devices = {header.pop("device") for header, _ in shards}  # in one dtype they differ by rounding alone
-    for piece, (header, _) in zip(pieces, shards, strict=True):
-        if header != shards[0][0]:
-            expected, got = (json.dumps(each, sort_keys=True) for each in (shards[0][0], header))
-            raise IdentityError(
-                "answers of different evaluations", where=piece.name, expected=expected, got=got
-            )
+    headers = {piece.url: header for piece, (header, _) in zip(pieces, shards, strict=True)}
     answers = {(record["task"], record["id"]): record for _, records in shards for record in records}
-    return shards[0][0] | {"device": ", ".join(sorted(devices))}, answers
+    return merge_headers(headers, "answers"), answers
 
 
 def _answer_to(item: HarnessItem, answers: Mapping[tuple[str, str], Record]) -> Record:
