@@ -48,14 +48,19 @@ def explain_absence(root: Path, release: Release) -> str:
 
 
 def read_sources(root: Path, release: Release) -> dict[str, str]:
-    """Return the text of a release's modules, by their paths from src."""
+    """Return the text of a release's modules and stubs, by their paths from src."""
     sources = {}
     with tarfile.open(fileobj=io.BytesIO(_archive(root, release, "src"))) as archive:
         for member in archive:
-            file = archive.extractfile(member) if member.name.endswith(".py") else None
+            file = archive.extractfile(member) if member.name.endswith((".py", ".pyi")) else None
             if file is not None:
                 sources[member.name.removeprefix("src/")] = file.read().decode()
     return sources
+
+
+def name_module(path: str) -> str:
+    """Return the dotted name of a module or stub, given its path from src."""
+    return path.rpartition(".")[0].removesuffix("/__init__").replace("/", ".")
 
 
 def unpack(root: Path, release: Release, folder: Path) -> None:

@@ -5,6 +5,8 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+from lib.releases.history import name_module
+
 from tokenmill.moved import current_name
 
 
@@ -15,7 +17,7 @@ def find_undocumented(root: Path, released: Mapping[str, str]) -> list[str]:
         root: the checkout.
         released: the text of the last release's modules, by their paths from src.
     """
-    files = (root / "src").rglob("*.py")
+    files = [*root.glob("src/**/*.py"), *root.glob("src/**/*.pyi")]
     sources = {file.relative_to(root / "src").as_posix(): file.read_text("utf-8") for file in files}
     promised = _list_names({path: text for path, text in released.items() if sources.get(path) != text})
     promised |= set(map(current_name, promised))
@@ -28,7 +30,7 @@ def find_undocumented(root: Path, released: Mapping[str, str]) -> list[str]:
 def _list_names(sources: Mapping[str, str]) -> set[str]:
     names = set()
     for path, text in sources.items():
-        module = path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+        module = name_module(path)
         for node in ast.parse(text).body:
             match node:
                 case (

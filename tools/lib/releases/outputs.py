@@ -1,0 +1,80 @@
+"""The comparison of a resumed run's outputs with those of an undisturbed one."""
+
+import json
+import math
+from pathlib import Path
+from typing import Any
+
+import zstandard
+
+# Releases order their sums differently. A step with other data or a lost optimizer state moves a weight by
+# about the learning rate of the recipes, which is thirty times as much.
+MAX_ERROR = 1e-4
+_GROWN_FORMATS = (".list", ".textindex")
+"""Binary files that later releases write with more fields; the results of the jobs that read them count."""
+_VARYING_KEYS = ("code_version", "digest", "seconds")
+
+
+def list_outputs(run: Path) -> dict[str, Path]:
+    """Return the file of every output, by job folder and logical name; without metrics, which hold times."""
+    return {
+        f"{manifest.parent.name}/{output['name']}": manifest.parent / output["path"]
+        for manifest in run.glob("jobs/*/manifest.json")
+        for output in json.loads(manifest.read_text())["outputs"]
+        if not output["name"].startswith("metrics/")
+    }
+
+
+def compare_outputs(run: Path, right_run: Path) -> list[str]:
+    """Return the outputs of the right run that the other one lacks, or has with another content."""
+    outputs = list_outputs(run)
+    faults = []
+    for name, right in sorted(list_outputs(right_run).items()):
+        if name not in outputs:
+            faults.append(f"{name} is missing")
+        elif not name.endswith(_GROWN_FORMATS) and outputs[name].read_bytes() != right.read_bytes():
+            faults += find_differences(_read(name, outputs[name]), _read(name, right), name)[:3]
+    return faults
+
+
+def find_differences(value: Any, right: Any, where: str) -> list[str]:
+    """Return where a value differs from the right one; it may have more keys, and other rounding."""
+    faults = []
+    if isinstance(right, dict) and isinstance(value, dict):
+        for key in sorted(right.keys() - _VARYING_KEYS):
+            faults += find_differences(value.get(key, "no such key"), right[key], f"{where}.{key}")
+    elif isinstance(right, list) and isinstance(value, list) and len(value) == len(right):
+        for number, item in enumerate(right):
+            faults += find_differences(value[number], item, f"{where}[{number}]")
+    elif not _is_equal(value, right):
+        faults.append(f"{where}: expected {right!r:.80}, got {value!r:.80}")
+    return faults
+
+
+def _is_equal(value: Any, right: Any) -> bool:
+    if isinstance(right, float) and isinstance(value, float):
+        return math.isclose(value, right, rel_tol=MAX_ERROR, abs_tol=MAX_ERROR)
+    if hasattr(right, "shape") and hasattr(value, "shape"):
+        return value.shape == right.shape and bool(abs(value - right).max() <= MAX_ERROR)
+    return bool(value == right)
+
+
+def _read(name: str, path: Path) -> Any:
+    """Return the content of an output, through other readers than tokenmill's where there are any."""
+    if name.endswith(".safetensors"):
+        from safetensors.numpy import load_file
+
+        return load_file(path)
+    if name.startswith("search-"):
+        from tokenmill.data.inspect.search import search
+
+        return search([str(path)], "river", limit=1)[0]
+    if name.endswith((".jsonl", ".jsonl.zst")):
+        with zstandard.open(path, "rt") if name.endswith(".zst") else path.open() as lines:
+            return list(map(json.loads, lines))
+    if not name.endswith(".json"):
+        return path.read_bytes()
+    value = json.loads(path.read_text())
+    if name.endswith("/index.json"):  # the rest of a checkpoint's index has checksums and times
+        return {key: value[key] for key in ("step", "consumed_tokens", "model")}
+    return value

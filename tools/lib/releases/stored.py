@@ -1,0 +1,126 @@
+"""A release writes a run, and this checkout opens it and resumes it from the middle of every job.
+
+    run/             where every run takes place, since records hold its path
+    complete/        the release's undisturbed run, whose outputs are the right results
+    stopped/JOB/     the run as a SIGKILL in that job would have left it
+
+A stopped run is a copy that is taken just before a job's last commit record appears, or a training's last
+checkpoint. So no timing decides what is checked, and a release runs each recipe once.
+"""
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from lib.releases.outputs import compare_outputs, list_outputs
+from lib.releases.routes import list_routes
+from lib.releases.side import CheckError, compile_in_process, run_command
+
+RUN = Path("run")
+COMPLETE = Path("complete")
+STOPPED = Path("stopped")
+_START = ("run", "recipe.yaml", "--run-dir", "run", "--executor", "local", "--quiet")
+_RESUME = ("resume", "run", "--executor", "local", "--quiet")
+_RECORD = re.compile(r"run/jobs/([^/]+)/(done/(?:\d+/)?\d+\.json|progress/step-\d+/index\.json)$")
+
+
+def write() -> list[str]:
+    """On a release's side: write the complete run and the stopped ones; return the routes of its server."""
+    compile_in_process()
+    _before_records(_copy_stopped)
+    run_command(*_START)
+    routes = list_routes(RUN) if any(RUN.glob("jobs/dpo-*")) else []
+    RUN.rename(COMPLETE)
+    return routes
+
+
+def check() -> dict[str, list[str]]:
+    """On this checkout's side: return the faults of each thing that is checked."""
+    faults = {"the complete run": _open_complete()}
+    if routes := json.loads(Path("write.json").read_text()):
+        offered = list_routes(RUN)
+        faults |= {route: [] if route in offered else ["is gone"] for route in routes}
+    written: list[str] = []
+    _before_records(lambda job, record: written.append(f"jobs/{job}/{record}"))
+    for job in _list_jobs(COMPLETE):
+        written.clear()
+        _restore(STOPPED / job)
+        if job.rpartition("-")[0] in json.loads(Path("refused.json").read_text()):
+            faults[f"refused in {job}"] = _expect_refusal()
+            continue
+        run_command(*_RESUME)
+        repeated = [f"{record} was made again" for record in written if (STOPPED / job / record).exists()]
+        faults[f"resumed in {job}"] = repeated + compare_outputs(RUN, COMPLETE)
+    return faults
+
+
+def _expect_refusal() -> list[str]:
+    try:
+        run_command(*_RESUME)
+    except CheckError as error:
+        is_refused = any("FormatError" in path.read_text() for path in RUN.glob("jobs/*/quarantine/*.json"))
+        return [] if is_refused else [f"expected a FormatError, but {error}"]
+    return ["files of two rules were mixed"]
+
+
+def _open_complete() -> list[str]:
+    _restore(COMPLETE)
+    for command in ("status", "verify", "report"):
+        run_command(command, "run")
+    outputs = list_outputs(RUN)
+    if any(name.endswith(".jsonl.zst") for name in outputs):
+        run_command("inspect", "run")
+    for name, path in outputs.items():
+        if name.endswith(".tokens"):
+            tokenizer = next(RUN.glob("jobs/tokenizer-*/data/tokenizer/tokenizer.*json"))
+            run_command("tokens", str(path), "--tokenizer", str(tokenizer), "--verify")
+    run_command(*_START)
+    faults = [
+        f"the same recipe has the new job {job}" for job in _list_jobs(RUN) if job not in _list_jobs(COMPLETE)
+    ]
+    if list_outputs(RUN) != outputs:
+        faults.append("the same recipe made outputs again")
+    return faults
+
+
+def _before_records(action: Callable[[str, str], None]) -> None:
+    """Call an action with job folder and path before each commit record or checkpoint index is published."""
+
+    def hook(event: str, arguments: tuple[Any, ...]) -> None:
+        if event in ("os.link", "os.rename"):
+            match = _RECORD.search(os.fsdecode(arguments[1]))
+            if match:
+                action(match[1], match[2])
+
+    sys.addaudithook(hook)
+
+
+def _copy_stopped(job: str, record: str) -> None:
+    copy = STOPPED / job
+    if record.startswith("done/") and any(copy.glob(f"jobs/{job}/progress/step-*/index.json")):
+        return  # the earlier copy has steps left to do
+    if copy.exists():
+        shutil.rmtree(copy)
+    shutil.copytree(RUN, copy, symlinks=True, copy_function=_copy_if_present)
+
+
+def _copy_if_present(source: str, target: str) -> None:
+    with contextlib.suppress(FileNotFoundError):  # another thread has renamed its temporary file
+        shutil.copy2(source, target)
+
+
+def _restore(copy: Path) -> None:
+    print(f"--- {copy}", flush=True)
+    if RUN.exists():
+        shutil.rmtree(RUN)
+    shutil.copytree(copy, RUN, symlinks=True)
+
+
+def _list_jobs(run: Path) -> list[str]:
+    return sorted(path.name for path in run.glob("jobs/*"))
