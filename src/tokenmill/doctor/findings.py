@@ -19,6 +19,7 @@ from tokenmill.executors.evidence.records import (
 from tokenmill.executors.failures import at_fault
 from tokenmill.executors.gangs.roll_call import TIMEOUT_KEY
 from tokenmill.html import units
+from tokenmill.installer import install_hint
 
 __all__ = ["Finding", "deviations", "find", "link_bandwidths", "slower_than_peers"]
 
@@ -285,7 +286,7 @@ def _differences(evidence: Evidence) -> Iterator[Finding]:
             found = " or ".join(sorted({value or "missing" for value in others.values()}))
             text = f"{evidence.describe(others)}: {key} is {found}, elsewhere {usual or 'missing'}"
             yield Finding(kind="warning", text=text)
-    for key, fix in (("C compiler", "load one in the site's setup"), ("Triton", "pip install triton")):
+    for key, fix in (("C compiler", "load one in the site's setup"), ("Triton", install_hint("triton"))):
         if evidence.is_gpu and (ranks := [rank for rank, value in facts.get(key, {}).items() if not value]):
             text = f"{evidence.describe(ranks)}: no {key}, so torch's slower operations replace the kernels"
             yield Finding(kind="warning", text=text, fix=fix)

@@ -36,12 +36,13 @@ from tokenmill.executors.gangs.roll_call import call_roll, check_size, stop_chec
 from tokenmill.executors.gangs.world import FileWorld, TaskWorld
 from tokenmill.executors.inputs.job_pause import open_pause
 from tokenmill.executors.job import Job, Shard, Task, TaskStopped, cpu_seconds
-from tokenmill.executors.leases import Heartbeat, Overtaken, peak_rss_bytes
+from tokenmill.executors.leases import Heartbeat, Overtaken
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.hardware import read_hardware
 from tokenmill.executors.quota.full import full_disk_error
 from tokenmill.executors.quota.release import mark_unread, release_unread
 from tokenmill.object_store.beneath import open_unless_link
+from tokenmill.system import peak_rss_bytes
 from tokenmill.telemetry import Counters, Report
 
 __all__ = ["TaskPosition", "attempt_name", "run_attempt", "shard_of"]

@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 
+from tokenmill import system
 from tokenmill.environment import (
     LOOPBACK_SOCKETS,
     NETWORK_INTERFACE,
@@ -50,7 +51,7 @@ _OTHER_NODE = "other-node"
 """Key by which ranks of other nodes report to a rank 0 that has no address for them."""
 _GLOO = "GLOO_SOCKET_IFNAME"
 _LOOPBACK = "127.0.0.1"
-_ON_THIS_NODE = Address(interface="lo", ip=_LOOPBACK)
+_ON_THIS_NODE = Address(interface=system.LOOPBACK_INTERFACE, ip=_LOOPBACK)
 _MAX_PORTS_TRIED = 20
 _REACH_SECONDS = 60.0
 """Time to reach a store that listens already; it outlasts NFS's cache of missing names."""

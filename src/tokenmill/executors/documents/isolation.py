@@ -6,7 +6,6 @@ document. Shards without such a history need no child, and pay for none.
 """
 
 import contextlib
-import ctypes
 import faulthandler
 import json
 import multiprocessing
@@ -20,7 +19,7 @@ from dataclasses import dataclass, replace
 from multiprocessing.process import BaseProcess
 from typing import Any
 
-from tokenmill import storage
+from tokenmill import storage, system
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.attempt import TaskPosition, run_watched
 from tokenmill.executors.backends.main_module import names_in_main, start_process, without_main_module
@@ -33,7 +32,7 @@ from tokenmill.executors.evidence.records import (
     as_lost,
 )
 from tokenmill.executors.job import Job, Shard
-from tokenmill.executors.leases import HEARTBEATS_PER_LEASE, peak_rss_bytes
+from tokenmill.executors.leases import HEARTBEATS_PER_LEASE
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.stop import Stop
@@ -45,7 +44,6 @@ _MARKER_BYTES = 1 << 14
 _GRACE_SECONDS = 2.0
 _NEAR_MEMORY = 0.8
 """Share of the task's memory from which a SIGKILL is taken for the kernel's; not all memory is resident."""
-_PR_SET_PDEATHSIG = 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -165,7 +163,7 @@ def _record_death(
 ) -> str:
     """Record that the child has died with an exit code during some ``work``; returns the outcome."""
     cause = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
-    used_bytes = peak_rss_bytes() + resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1024
+    used_bytes = system.peak_rss_bytes() + system.max_rss_bytes(resource.RUSAGE_CHILDREN)
     is_oom = code == -signal.SIGKILL and 0 < _NEAR_MEMORY * record["memory_bytes"] <= used_bytes
     message = f"the process ended with {cause}" + (", probably out of memory" if is_oom else "")
     if work is not None:
@@ -195,7 +193,7 @@ def _child_main(
     watch: DocumentWatch,
     marker: _Marker,
 ) -> None:
-    _end_with_parent(record["pid"])
+    system.end_with_parent(record["pid"])
     multiprocessing.set_start_method(inherited.start_method, force=True)
     for number in (signal.SIGINT, signal.SIGUSR2):  # they reach all processes of a task; the parent decides
         signal.signal(number, signal.SIG_IGN)
@@ -209,14 +207,6 @@ def _child_main(
     _log_fatal_stacks(folder.log_url(shard.index, record["attempt"]))
     watch.on_work = marker.write
     run_watched(folder, shard, place, stop.requested, record=record, watch=watch)
-
-
-def _end_with_parent(parent: int) -> None:
-    """Let the kernel kill this process with its parent; a thread could not while a block holds the GIL."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-    if os.getppid() != parent:
-        os._exit(1)
 
 
 def _log_fatal_stacks(log_url: str) -> None:
