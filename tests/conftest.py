@@ -17,6 +17,8 @@ from typing import Any
 
 import hypothesis
 import pytest
+import typer.main
+from folder_times import FolderTimes
 from own_home import enter_empty_home, remove_downloads
 from slow_parts import choose_part
 
@@ -147,8 +149,15 @@ def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the option that selects a part of the slow tests."""
+    """Add the options that ``tools/test`` uses."""
     parser.addoption("--slow-part", type=int, metavar="NUMBER", help="of the slow tests, only this part")
+    parser.addoption("--folder-times", action="store_true", help="print the time of the tests by folder")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Measure the time by folder, if that is asked for."""
+    if config.getoption("--folder-times", False):
+        config.pluginmanager.register(FolderTimes())
 
 
 @pytest.hookimpl(wrapper=True)
@@ -195,6 +204,34 @@ def empty_cache(downloads: Path) -> Iterator[None]:
     remove_downloads(HOME)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(language_id, "obtain_archive", obtain_once)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def commands_built_once() -> Iterator[None]:
+    """Typer builds the parsers of all imported commands for each call, which costs more than most calls."""
+    build = typer.main.get_command_from_info
+    commands = {}
+
+    def build_once(command_info: Any, **options: Any) -> Any:
+        if command_info not in commands:
+            commands[command_info] = build(command_info, **options)
+        return commands[command_info]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(typer.main, "get_command_from_info", build_once)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def no_waiting_for_the_disk() -> Iterator[None]:
+    """No test cuts the power, so in pytest's own processes fsync only checks its descriptor."""
+
+    def check(descriptor: Any) -> None:
+        os.fstat(descriptor if isinstance(descriptor, int) else descriptor.fileno())
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "fsync", check)
         yield
 
 

@@ -260,9 +260,7 @@ def _member(
     """Find the class of a union that the value's ``kind`` names."""
     if len(classes) == 1 and not by_name:
         return classes[0]
-    by_kind = {
-        kind: cls for cls in classes for kind in typing.get_args(typing.get_type_hints(cls).get("kind"))
-    }
+    by_kind = {kind: cls for cls in classes for kind in typing.get_args(_hints(cast("Any", cls)).get("kind"))}
     if "kind" not in value:
         names = ", ".join(sorted(by_kind)) or "the dotted name of a class"
         raise ConfigError("the key 'kind' is missing", where=str(place), expected=names)
@@ -422,7 +420,9 @@ def check_range(
 def _named_numbers(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield the numbers among the values and their items, each with its dotted name."""
     for name, value in values.items():
-        if isinstance(value, Mapping | list | tuple):
+        if type(value) in (int, float):  # the usual case, and much faster to test than an abstract class
+            yield name, value
+        elif isinstance(value, Mapping | list | tuple):
             items = value if isinstance(value, Mapping) else dict(enumerate(value))
             yield from _named_numbers({f"{name}.{key}": item for key, item in items.items()})
         elif value is not None and value != "auto":

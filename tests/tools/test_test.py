@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -99,3 +100,35 @@ def test_wrong_options_are_refused(words: list[str]) -> None:
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 2
     assert "usage:" in result.stderr
+
+
+def test_the_time_is_added_up_by_folder(tmp_path):
+    (tmp_path / "conftest.py").write_text(
+        "from folder_times import FolderTimes\n"
+        "def pytest_configure(config): config.pluginmanager.register(FolderTimes())\n"
+    )
+    busy = (
+        "import time\ndef test():\n end = time.process_time() + 0.2\n while time.process_time() < end: pass\n"
+    )
+    for name in ("data/test_a.py", "data/words/test_b.py", "test_c.py"):
+        path = tmp_path / "tests" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(busy)
+    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "xdist", "-n", "1"]
+    command += ["-o", f"pythonpath='{ROOT / 'tests/support'}'"]
+    output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
+    lines = output.partition("time by folder")[2].splitlines()[2:5]
+    rows = {folder: (int(tests), float(cpu)) for tests, _, cpu, folder in map(str.split, lines)}
+    assert {folder: tests for folder, (tests, _) in rows.items()} == {"tests/data": 2, "tests": 1, "all": 3}
+    assert rows["all"][1] > rows["tests/data"][1] >= 0.3
+
+
+def test_the_clock_of_a_part_in_the_background_stops_when_the_part_ends(program, monkeypatch):
+    now = [0.0]
+    in_background = program["in_background"]
+    monkeypatch.setitem(in_background.__wrapped__.__globals__, "time", Mock(monotonic=lambda: now[0]))
+    outcome = program["Outcome"]()
+    with in_background(outcome, "short", ["true"]) as ended:
+        ended.result()
+        now[0] = 1000.0
+    assert outcome.rows == [("short", True, 0.0)]

@@ -91,6 +91,9 @@ def _dispatcher(function: Function, options: Mapping[str, Any]) -> Any:
     numba = _numba(function)
     if not has_internal("numba.core.cpu.CPUTargetOptions._nrt"):
         options = {name: value for name, value in options.items() if name != "_nrt"}
+    if has_internal("numba.core.cpu.CPUTargetOptions.no_cfunc_wrapper"):
+        # An entry point for C would be another copy of the kernel to optimise, and nothing calls it.
+        options = {**options, "no_cfunc_wrapper": True}
     kernel = numba.njit(nogil=True, **options)(function)
     if numba.config.DISABLE_JIT:
         return kernel

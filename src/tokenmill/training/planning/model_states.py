@@ -99,6 +99,7 @@ def sharded_states(
     return count_states(config, chunk, mesh, options)
 
 
+@functools.lru_cache(maxsize=4096)  # a search of layouts asks again for every schedule and microbatch size
 def count_states(config: TransformerConfig, chunk: Chunk, mesh: Mesh, options: StateOptions) -> ModelStates:
     """Return a chunk's model states on the first tensor parallel rank, whose vocabulary shard is largest.
 
