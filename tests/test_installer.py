@@ -1,0 +1,57 @@
+"""The commands in fixes install into the environment that runs, with the installer that it has."""
+
+import importlib.util
+import json
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from tokenmill import installer
+
+PYTHON = "'/my env/bin/python'"
+WORDS = "pip install 'tokenmill[data]'"
+
+
+@pytest.mark.parametrize(
+    ("installed_by", "has_pip", "on_path", "expected"),
+    [
+        ("pip", True, {"pip": "/my env/bin/pip", "uv": "/bin/uv"}, WORDS),
+        ("pip", True, {"pip": "/usr/bin/pip"}, f"{PYTHON} -m {WORDS}"),
+        ("uv", True, {}, f"{PYTHON} -m {WORDS}"),
+        ("uv", True, {"uv": "/bin/uv"}, f"uv {WORDS} --python {PYTHON}"),
+        ("uv", False, {"pip": "/usr/bin/pip"}, f"uv {WORDS} --python {PYTHON}"),
+        ("pip", False, {"uv": "/bin/uv"}, f"uv {WORDS} --python {PYTHON}"),
+        ("pip", False, {}, f"{PYTHON} -m ensurepip && {PYTHON} -m {WORDS}"),
+    ],
+)
+def test_the_installer_is_that_of_the_environment(monkeypatch, installed_by, has_pip, on_path, expected):
+    monkeypatch.setattr(sys, "executable", "/my env/bin/python")
+    monkeypatch.setattr(installer, "_read_metadata", lambda name: installed_by)
+    monkeypatch.setattr(importlib.util, "find_spec", lambda name: has_pip or None)
+    monkeypatch.setattr(shutil, "which", on_path.get)
+    assert installer.extra_hint("data") == expected
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ({"url": "https://host/t", "vcs_info": {"vcs": "git"}}, "--upgrade 'tokenmill @ git+https://host/t'"),
+        ({"url": "file:///t", "dir_info": {"editable": True}}, "install -e file:///t"),
+        ({"url": "file:///t.whl", "archive_info": {}}, "install WHEEL"),
+    ],
+)
+def test_an_upgrade_comes_from_the_same_source(monkeypatch, source, expected):
+    monkeypatch.setattr(installer, "_read_metadata", lambda name: json.dumps(source))
+    assert expected in installer.upgrade_hint()
+
+
+def test_a_copied_package_does_not_ask_the_index_for_tokenmill(monkeypatch):
+    monkeypatch.setattr(installer, "_read_metadata", lambda name: "")
+    assert "pip install '.[data]'" in installer.extra_hint("data")
+
+
+def test_no_other_module_writes_such_a_command():
+    modules = Path(installer.__file__).parent.rglob("*.py")
+    assert [path for path in modules if b"pip install" in path.read_bytes().replace(b"``pip", b"")] == []
