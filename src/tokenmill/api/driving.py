@@ -149,11 +149,7 @@ def start_run(
     _warn_of_signed_inputs(loaded, run_dir)
     # These are no errors, since a QOS or a reservation may allow more than the partition does.
     sys.stderr.writelines(f"warning: {line}\n" for line in find_excess_requests(loaded, run_dir, executor))
-    is_here = not executor.queues
-    if is_here:
-        recipes.check_packages(loaded)
-    download_models(loaded, run_dir)
-    compile_ahead([(job.entry, job.config) for job in loaded.jobs], is_here=is_here)
+    _prepare_machine(loaded, run_dir, executor)
     if manner.detach and manner.controller == "process":
         warn_if_detached(telling, executor)
     detach = manner.detach or manner.controller != "process"
@@ -177,6 +173,15 @@ def start_run(
         raise
     if detach:
         leave_run(run_dir, manner.controller, executor)
+
+
+def _prepare_machine(recipe: Recipe, run_dir: str, executor: Executor) -> None:
+    """Check the packages, download the models and compile the kernels, before any task needs them."""
+    is_here = not executor.queues
+    if is_here:
+        recipes.check_packages(recipe)
+    download_models(recipe, run_dir)
+    compile_ahead([(job.entry, job.config) for job in recipe.jobs], is_here=is_here)
 
 
 def _print_outlook(recipe: Recipe, estimates: Mapping[str, JobEstimate], output: Output) -> None:

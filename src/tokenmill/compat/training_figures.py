@@ -10,7 +10,7 @@ from tokenmill.executors.gangs.logged_steps import on_usual_sample
 from tokenmill.operations.curves.labels import METHOD_LABELS
 from tokenmill.telemetry import Report
 
-__all__ = ["PLOTS", "add_to_report"]
+__all__ = ["add_to_report"]
 
 PLOTS = {metric: label.stored_title or label.title for metric, label in METHOD_LABELS.items()}
 """Metric of an alignment -> title."""
