@@ -92,7 +92,7 @@ def archive_of(archives, path, data=b"bytes", **changes):
 
 def test_a_cached_archive_is_not_downloaded_again(archives, tmp_path, monkeypatch):
     (tmp_path / "thing-1.0.tar.gz").write_bytes(b"bytes")
-    monkeypatch.setattr(archives, "_download", pytest.fail)
+    monkeypatch.setattr(archives, "download", pytest.fail)
     archive = archive_of(archives, tmp_path / "thing-1.0.tar.gz")
     assert archives.obtain([archive], tmp_path) == [tmp_path / "thing-1.0.tar.gz"]
 
@@ -111,7 +111,7 @@ def test_a_broken_cached_archive_is_downloaded_again(archives, tmp_path, monkeyp
     target = tmp_path / "thing-1.0.tar.gz"
     target.write_bytes(b"half")
     monkeypatch.setattr(
-        archives, "_download", lambda _, scratch: (scratch / target.name).write_bytes(b"bytes")
+        archives, "download", lambda _, scratch: (scratch / target.name).write_bytes(b"bytes")
     )
     archives.obtain([archive_of(archives, target)], tmp_path)
     assert target.read_bytes() == b"bytes"
@@ -121,36 +121,28 @@ def test_a_broken_cached_archive_is_downloaded_again(archives, tmp_path, monkeyp
 def test_a_wrong_checksum_is_refused_and_nothing_is_kept(archives, tmp_path, monkeypatch):
     target = tmp_path / "thing-1.0.tar.gz"
     monkeypatch.setattr(
-        archives, "_download", lambda _, scratch: (scratch / target.name).write_bytes(b"other")
+        archives, "download", lambda _, scratch: (scratch / target.name).write_bytes(b"other")
     )
     with pytest.raises(InputError, match=r"wrong checksum[\s\S]*expected: [0-9a-f]{64}[\s\S]*--input"):
         archives.obtain([archive_of(archives, target)], tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 
-class FakeDone:
-    returncode = 1
-
-    def __init__(self, stderr):
-        self.stderr = stderr
-
-
 @pytest.mark.parametrize(
-    ("stderr", "message"),
+    ("offered", "message"),
     [
-        (
-            "ERROR: No matching distribution found for thing==1.0\n",
-            r"could not be downloaded[\s\S]*No matching",
-        ),
-        ("", r"could not be downloaded[\s\S]*exit code 1"),
-        (
-            "THESE PACKAGES DO NOT MATCH THE HASHES\n    Got        abc\n",
-            r"wrong checksum[\s\S]*got: abc",
-        ),
+        ("other-1.0.tar.gz", r"could not be downloaded[\s\S]*index: no such file"),
+        ("", r"could not be downloaded[\s\S]*indexes are turned off"),
+        ("thing-1.0.tar.gz", rf"wrong checksum[\s\S]*got: {hashlib.sha256(b'').hexdigest()}"),
     ],
 )
-def test_what_pip_says_is_reported(archives, tmp_path, monkeypatch, stderr, message):
-    monkeypatch.setattr("subprocess.run", lambda *_, **__: FakeDone(stderr))
+def test_the_answer_of_the_index_is_reported(archives, tmp_path, monkeypatch, offered, message):
+    variables = {"PIP_CONFIG_FILE": "/dev/null", "UV_NO_CONFIG": "1", "PIP_NO_INDEX": "1"}
+    if offered:
+        (tmp_path / "index").mkdir()
+        (tmp_path / "index" / offered).touch()
+        variables["PIP_FIND_LINKS"] = (tmp_path / "index").as_uri()
+    monkeypatch.setattr("tokenmill.data.trained.package_index.variables", lambda: variables)
     with pytest.raises(InputError, match=message):
         archives.obtain([archive_of(archives, tmp_path / "thing-1.0.tar.gz")], tmp_path)
 
