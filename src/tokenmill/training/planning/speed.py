@@ -11,6 +11,7 @@ For n bytes over g ranks, a ring sends n (g - 1) / g to gather or scatter, and t
 """
 
 import functools
+import itertools
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -140,12 +141,19 @@ def _last_matmul_flops(layout: TrainingLayout, layer: int) -> float:
     return 2.0 * layout.load.tokens * model.hidden_size * model.intermediate_size / layout.mesh.tp
 
 
+@functools.lru_cache(maxsize=64)
+def _layer_kinds(model: TransformerConfig) -> tuple[object, ...]:
+    """Return a key for each layer, which is equal for layers that cost the same."""
+    layers = range(model.num_layers)
+    return tuple((model.block_kind(layer), model.window(layer), model.has_mlp(layer)) for layer in layers)
+
+
 @functools.lru_cache(maxsize=4096)
 def _equal_layers(model: TransformerConfig, first: int, end: int) -> tuple[tuple[int, int], ...]:
     """Return one layer of each kind in a range, with the number of layers that cost the same."""
     kinds = defaultdict(list)
-    for layer in range(first, end):
-        kinds[model.block_kind(layer), model.window(layer), model.has_mlp(layer)].append(layer)
+    for layer, kind in enumerate(_layer_kinds(model)[first:end], first):
+        kinds[kind].append(layer)
     return tuple((layers[0], len(layers)) for layers in kinds.values())
 
 
@@ -236,7 +244,15 @@ class _CostModel:
     def stages(self) -> list[dict[str, float]]:
         """Return the result of ``chunk`` for every pipeline stage, in model order."""
         by_rank = [self.layout.chunks(rank) for rank in range(self.layout.parallel.pp)]
-        return [self.chunk(chunk) for chunks in zip(*by_rank, strict=True) for chunk in chunks]
+        kinds = _layer_kinds(self.layout.model)
+        known: dict[object, dict[str, float]] = {}  # most stages of a long pipeline are alike
+        stages = []
+        for chunk in itertools.chain(*zip(*by_rank, strict=True)):
+            key = (kinds[chunk.first_layer : chunk.end_layer], chunk.has_embedding, chunk.has_head)
+            if key not in known:
+                known[key] = self.chunk(chunk)
+            stages.append(known[key])
+        return stages
 
 
 def speed_of(division: TrainingLayout, hardware: Hardware, *, simulated: bool = True) -> Speed:
