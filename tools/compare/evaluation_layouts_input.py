@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lib.program import ROOT
+from lib.program import shared_data
 from lib.quickstart_input import load_sources, prepare
 
 from tokenmill.errors import InputError
 
-SUITE = ROOT.parent / "shared/data/eval/suite"
+SUITE = shared_data() / "eval/suite"
 ASKS: Mapping[str, Mapping[str, Any]] = {
     "hellaswag": {"formulation": "cloze", "num_shots": 0},
     "winogrande": {"formulation": "cloze", "num_shots": 0},

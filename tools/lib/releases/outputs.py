@@ -31,7 +31,8 @@ def compare_outputs(run: Path, right_run: Path) -> list[str]:
     faults = []
     for name, right in sorted(list_outputs(right_run).items()):
         if name not in outputs:
-            faults.append(f"{name} is missing")
+            if _read(name, right) != []:  # release 0.1 also wrote files without documents
+                faults.append(f"{name} is missing")
         elif not name.endswith(_GROWN_FORMATS) and outputs[name].read_bytes() != right.read_bytes():
             faults += find_differences(_read(name, outputs[name]), _read(name, right), name)[:3]
     return faults

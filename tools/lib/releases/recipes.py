@@ -67,7 +67,6 @@ _TUNER = {
     "checkpoint_every_steps": 2,
 }
 _TUNED = {"checkpoint": "sft.checkpoint", "tokenizer": "examples.tokenizer"}
-_BYTES = {"unit": "bytes", "tokenizer": ""}
 _BLOOM = {"bloom": {"expected_items": 10_000}}
 _SIZED_BLOOM = {"bloom": {"expected_items": 0}}
 
@@ -103,15 +102,13 @@ _MINHASH = {
         "data.dedup.minhash.run_index", signatures="signatures.signatures", leaving="clusters.leaving"
     ),
 }
-_REPEATS = {
+_REPEATS = _TOKENIZER | {
     "hashes": _by_file("data.dedup.lines.run_hashes", **_TEXTS),
     "lines": _by_range("data.dedup.lines.run_repeats", hashes="hashes.hashes"),
     "by_lines": _by_file("data.dedup.lines.run_filter", **_TEXTS, repeats="lines.repeats"),
-    "suffixes": _by_file("data.dedup.substrings.run_suffixes", _BYTES, **_TEXTS),
+    "suffixes": _by_file("data.dedup.substrings.run_suffixes", **_TOKENIZED),
     "substrings": _by_range("data.dedup.substrings.run_repeats", suffixes="suffixes.suffixes"),
-    "by_substrings": _by_file(
-        "data.dedup.substrings.run_filter", _BYTES, **_TEXTS, repeats="substrings.repeats"
-    ),
+    "by_substrings": _by_file("data.dedup.substrings.run_filter", **_TOKENIZED, repeats="substrings.repeats"),
 }
 _BLOOM_FILTER = {
     "bloom": _by_file("data.dedup.bloom.run_fill", _BLOOM, **_TEXTS),

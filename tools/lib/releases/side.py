@@ -1,4 +1,4 @@
-"""One side of a check, as a process of its own: ``python -m lib.releases.side MODULE FUNCTION``.
+"""One side of a check, as a process of its own that calls a function of this package.
 
 ``PYTHONPATH`` decides whether it imports a release or this checkout, so what runs on a release's side uses
 only names which that release has. The function works in the current folder, and its result becomes
@@ -45,7 +45,7 @@ def build_environment(checkout: Path, folder: Path) -> dict[str, str]:
 def call_side(checkout: Path, folder: Path, module: str, function: str) -> Any:
     """Return the result of a function of this package under the tokenmill of a checkout."""
     log = folder / f"{function}.log"
-    command = [sys.executable, "-m", "lib.releases.side", module, function]
+    command = [sys.executable, "-c", "from lib.releases.side import main; main()", module, function]
     variables = build_environment(checkout, folder)
     with log.open("w") as file:
         done = subprocess.run(
@@ -101,7 +101,3 @@ def main() -> None:
         sys.exit(str(error))
     Path(f"{function}.json").write_text(json.dumps(result))
     gc.freeze()  # skips the collection at exit
-
-
-if __name__ == "__main__":
-    main()
