@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 import zstandard
+from kenlm_package import need_kenlm
 from typer.testing import CliRunner, Result
 
 from tokenmill import cli
@@ -178,6 +179,8 @@ def test_every_setting_that_names_a_file_is_in_the_table() -> None:
 def test_a_model_that_cannot_be_read_stops_before_any_output(
     tmp_path: Path, whole: Whole, make_task: MakeTask, setting: str, harm: str
 ) -> None:
+    if setting.startswith("perplexity."):
+        need_kenlm()
     (tmp_path / "a.jsonl").write_bytes(GOOD)
     (tmp_path / "model.arpa").write_text(ARPA)
     model = tmp_path / f"{harm}-model"

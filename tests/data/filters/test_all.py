@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
+from kenlm_package import need_kenlm
 from tiny_encoder import tiny_encoder
 
 from tokenmill.data.consent.robots_index import pack_answer, write_part
@@ -128,6 +129,7 @@ def _classifier(folder: Path) -> str:
 
 
 def _language_model(folder: Path) -> str:
+    need_kenlm()
     words = ("<unk>", "<s>", "</s>", "the", "river", "town")
     lines = "".join(f"{-1 - index / 9:.4f}\t{word}\t0\n" for index, word in enumerate(words))
     pairs = "-0.5\tthe river\n-0.6\told town\n".replace("old", "the")

@@ -4,6 +4,7 @@ import random
 from pathlib import Path
 
 import pytest
+from kenlm_package import need_kenlm
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.perplexity import Perplexity, PerplexityConfig, normalise_line
@@ -16,6 +17,7 @@ BACKOFFS = {"the": -0.5, "<s>": -0.25, "river": -0.75}
 
 @pytest.fixture
 def model_path(tmp_path: Path) -> str:
+    need_kenlm()
     words = "".join(f"{log}\t{word}\t{BACKOFFS.get(word, 0)}\n" for word, log in LOGS.items())
     pairs = "".join(f"{log}\t{first} {second}\n" for (first, second), log in PAIRS.items())
     path = tmp_path / "model.arpa"
