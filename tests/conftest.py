@@ -248,6 +248,14 @@ def seeded_torch() -> None:
         torch.default_generator.manual_seed(0)
 
 
+@pytest.fixture(autouse=True)
+def one_thread() -> None:
+    """Commands take all cores for torch; in later tests, threads of tiny operations would spin in vain."""
+    torch = sys.modules.get("torch")
+    if torch and torch.get_num_threads() != 1:
+        torch.set_num_threads(1)
+
+
 @pytest.fixture(scope="session")
 def real_slurm() -> str:
     """Path of the real cluster's slurm.conf; skips the test if no cluster runs."""
