@@ -34,4 +34,4 @@ def test_settings_keep_their_precedence_and_passwords_stay_off_the_command_line(
 def test_the_lowest_versions_are_those_of_libraries_and_not_of_test_tools():
     extras = {"harness": ["tokenmill[data]", "lm-eval[math]>=0.4.13", "mpich"], "dev": ["pytest>=9.0"]}
     versions = lowest_versions({"dependencies": ["typer>=0.16"], "optional-dependencies": extras})
-    assert versions == {"typer": "0.16", "typer-slim": "0.16", "lm-eval": "0.4.13"}
+    assert versions == {"typer": "0.16", "lm-eval": "0.4.13"}

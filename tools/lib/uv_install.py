@@ -67,9 +67,7 @@ def lowest_versions(project: Mapping[str, Any]) -> dict[str, str]:
     for extra, group in project["optional-dependencies"].items():
         if extra not in _WITHOUT_LOWEST:
             requirements += group
-    versions = dict(re.findall(r"^([\w.-]+)(?:\[.*\])?>=([\w.]+)", "\n".join(requirements), re.MULTILINE))
-    versions["typer-slim"] = versions["typer"]  # transformers asks for it, and it overwrites Typer's files
-    return versions
+    return dict(re.findall(r"^([\w.-]+)(?:\[.*\])?>=([\w.]+)", "\n".join(requirements), re.MULTILINE))
 
 
 def obtain_uv() -> Path:

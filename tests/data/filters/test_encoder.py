@@ -63,6 +63,7 @@ def test_packed_layers_are_used_where_they_equal_the_plain_ones(tmp_path, family
         for name, weight in plain.named_parameters():
             if name.endswith("bias"):  # they begin as zeros
                 weight.copy_(torch.arange(len(weight)).sin())
+    (folder / "model.safetensors").unlink()  # plain maps it, and safetensors 0.5 would write in place
     plain.save_pretrained(folder)
     tokenizer, texts = (
         transformers.AutoTokenizer.from_pretrained(folder),

@@ -95,8 +95,15 @@ def _find_source(command: str, parameter: Any) -> str | list[str] | None:
     metavar = parameter.metavar or ""
     if re.fullmatch(r"[a-z0-9]+(\|[a-z0-9]+)+", metavar):
         return metavar.split("|")
-    is_path = parameter.type.name in ("text", "str", "path") and _PATH.search(f"{metavar} {parameter.name}")
-    return "path" if is_path else list(getattr(parameter.type, "choices", ()))
+    if hasattr(parameter, "type"):
+        kind = parameter.type
+        is_text = kind.name in ("text", "str", "path")
+    else:  # later releases of Typer have none of Click's types
+        kind = parameter.type_descriptor
+        is_text = kind.is_path or str in (kind.annotation, *typing.get_args(kind.annotation))
+    if is_text and _PATH.search(f"{metavar} {parameter.name}"):
+        return "path"
+    return [getattr(choice, "value", choice) for choice in getattr(kind, "choices", None) or ()]
 
 
 def _format_command(name: str, command: Any) -> str:
