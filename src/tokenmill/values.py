@@ -226,14 +226,16 @@ def _build_dataclass(cls: type[Any], value: Any, place: Place, check: Check) -> 
         return cls(**arguments)
     except ConfigError as error:
         keys = error.where.split(".")
-        if error.what == _OUT_OF_RANGE and keys[0] in known:
+        if error.tag == "out_of_range" and keys[0] in known:
             inner = str(place.at(*keys))  # also names the line or the override that set the number
         else:
             inner = ": ".join(part for part in (str(place), error.where) if part)
         fix = error.fix
         if place.path[:1] == ("jobs",):
             fix = fix.replace("jobs.JOB.", f"jobs.{place.path[1]}.")
-        raise ConfigError(error.what, where=inner, expected=error.expected, got=error.got, fix=fix) from error
+        raise ConfigError(
+            error.what, where=inner, expected=error.expected, got=error.got, fix=fix, tag=error.tag
+        ) from error
     except ValueError as error:
         raise ConfigError("the values are inconsistent", where=str(place), got=str(error)) from error
 
@@ -329,7 +331,7 @@ def check_value(kind: Any, value: Any, place: Place) -> Any:
         items = [check_value(*item) for item in _typed_items(arguments, value, place)]
         return tuple(items) if origin is tuple else items
     elif kind is float and type(value) is float and math.isnan(value) and place.path[:1] == ("jobs",):
-        raise ConfigError(_OUT_OF_RANGE, where=str(place), expected="a number", got="nan")
+        raise ConfigError(_OUT_OF_RANGE, where=str(place), expected="a number", got="nan", tag="out_of_range")
     elif kind is float and type(value) is int:
         return float(value)
     else:
@@ -414,7 +416,9 @@ def check_range(
         if is_infinite or not is_within:
             bounds = _describe_range(at_least, above, at_most, below)
             expected = f"{bounds}, and finite" if is_infinite else bounds
-            raise ConfigError(_OUT_OF_RANGE, where=name, expected=expected, got=str(number))
+            raise ConfigError(
+                _OUT_OF_RANGE, where=name, expected=expected, got=str(number), tag="out_of_range"
+            )
 
 
 def _named_numbers(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

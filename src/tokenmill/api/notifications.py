@@ -19,7 +19,7 @@ from tokenmill.executors.control.driver_lock import TakenOverError
 from tokenmill.executors.events import Event
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.record.files import is_run
-from tokenmill.executors.run_state import BEING_CANCELLED, JobStatus, read_run
+from tokenmill.executors.run_state import JobStatus, read_run
 from tokenmill.executors.secrets import Redactor, exposure_warning
 from tokenmill.executors.sites.site import Site
 from tokenmill.operations.alerts.log import event_line
@@ -297,7 +297,9 @@ class Notifier:
 
         # A driver ends as soon as it has cancelled the tasks, before they have left the queue.
         self._statuses = [
-            replace(status, state="cancelled") if status.message == BEING_CANCELLED else status
+            replace(status, state="cancelled")
+            if status.state == "running" and status.is_cancelled
+            else status
             for status in self._statuses
         ]
         state = self._state()

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from tokenmill import storage
 from tokenmill.api.options import Output
 from tokenmill.errors import IdentityError
-from tokenmill.executors.changes import changed_inputs, describe_changes, is_fresh
+from tokenmill.executors.changes import describe_changes, find_input_changes, is_fresh
 from tokenmill.executors.inputs.downloads import describe_models
 from tokenmill.executors.inputs.weights_origin import WeightsOrigin
 from tokenmill.executors.job import Recipe
@@ -81,15 +81,12 @@ def _find_replaced_files(run_dir: str, urls: set[str]) -> list[str]:
         if not is_job(folder.url) or is_fresh(folder):
             continue
         if any(path.rstrip("/") in urls for source in folder.sources.values() for path in source.paths):
-            changes += [change for change in changed_inputs(folder) if _concerns_model(change, urls)]
+            changes += [str(each) for each in find_input_changes(folder) if _concerns_model(each.url, urls)]
     return list(dict.fromkeys(changes))
 
 
-def _concerns_model(change: str, urls: set[str]) -> bool:
-    """Return whether a line of ``changed_inputs`` is about a model's own file, not a note or a subfolder."""
-    url = change.removesuffix(" is new").removesuffix(" was written again")
-    if url == change:
-        url = change.rpartition(" had ")[0]
+def _concerns_model(url: str, urls: set[str]) -> bool:
+    """Return whether a file is a model's own, and not a note or in a subfolder."""
     folder, name = os.path.split(url)
     is_model_file = name.endswith(_MODEL_SUFFIXES) or name in (TOKENIZER_NAME, *COMPANIONS)
     return url in urls or (folder in urls and is_model_file)

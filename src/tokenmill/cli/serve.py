@@ -69,6 +69,12 @@ class ServerOptions:
     no_generation_config: Annotated[
         bool, typer.Option("--no-generation-config", help="Ignore the model's own sampling defaults.")
     ] = False
+    port_file: Annotated[
+        str,
+        typer.Option(
+            "--port-file", hidden=True, help="For a job: file that gets the port when the model is loaded."
+        ),
+    ] = ""
 
 
 @command
@@ -108,6 +114,8 @@ def serve(
         shown = f"[{host}]" if ":" in host else host
         address = f"http://{shown}:{listening.getsockname()[1]}"
         print(f"{service.model.name} at {address}; OpenAI's API at {address}/v1", file=sys.stderr)
+        if server_options.port_file:
+            storage.write_atomic(server_options.port_file, storage.dump_json(listening.getsockname()[1]))
         app = make_app(
             service,
             key=key,

@@ -10,6 +10,7 @@ import math
 import re
 import shlex
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from tokenmill import storage
 from tokenmill.code_digests import MAIN
@@ -40,11 +41,28 @@ _COMMIT = re.compile(r"^(hf://[^@]+)@[0-9a-f]{40}")
 _log = logging.getLogger("tokenmill.driver")
 
 
+@dataclass(frozen=True)
+class InputChange:
+    """A file that is new or modified."""
+
+    url: str
+    predicate: str
+    """The change, as the rest of a sentence."""
+
+    def __str__(self) -> str:
+        return f"{self.url} {self.predicate}"
+
+
 def changed_inputs(folder: JobFolder) -> list[str]:
     """One line for each file of a job's recipe inputs that is new or modified since the job was planned.
 
     Missing files are not listed: a job that still needs them reports them itself.
     """
+    return [str(change) for change in find_input_changes(folder)]
+
+
+def find_input_changes(folder: JobFolder) -> list[InputChange]:
+    """As ``changed_inputs``, with typed changes."""
     url = folder.at(_PLAN)
     if not storage.exists(url):
         return []
@@ -60,7 +78,7 @@ def changed_inputs(folder: JobFolder) -> list[str]:
     return changes
 
 
-def _changed(source: Source, planned: dict[str, str], folder: JobFolder) -> list[str]:
+def _changed(source: Source, planned: dict[str, str], folder: JobFolder) -> list[InputChange]:
     """Changes of one input, given URL -> version; outputs of the run's jobs change only by repairs."""
     if source.folder:
         return []
@@ -72,11 +90,11 @@ def _changed(source: Source, planned: dict[str, str], folder: JobFolder) -> list
         version = planned.get(info.url) or planned.get(_COMMIT.sub(r"\1", info.url))
         size, written_at = size_of(version or ""), storage.written_at(info.url)
         if version is None:
-            changes.append(f"{info.url} is new")
+            changes.append(InputChange(info.url, "is new"))
         elif size is not None and size_of(info.version) not in (size, None):
-            changes.append(f"{info.url} had {size:,} bytes, has {info.num_bytes:,}")
+            changes.append(InputChange(info.url, f"had {size:,} bytes, has {info.num_bytes:,}"))
         elif (" " in version and version != info.version) or (written_at or 0) > (planned_at or math.inf):
-            changes.append(f"{info.url} was written again")
+            changes.append(InputChange(info.url, "was written again"))
     return changes
 
 
@@ -85,13 +103,13 @@ def _files_of(path: str, run_url: str) -> list[storage.FileInfo]:
     return read_pin(run_url, path) if needs_pin(path) else list_input(path)
 
 
-def _changed_parts(source: Source, planned: dict[str, str], run_url: str) -> list[str]:
+def _changed_parts(source: Source, planned: dict[str, str], run_url: str) -> list[InputChange]:
     """Changes of an input with results of other runs: their files never change, but may be replaced."""
     try:
         files = input_files(source, "", run_url)
     except InputError:  # the job reports it if it still needs them
         return []
-    return [f"{file.url} is new" for file in files if file.url not in planned]
+    return [InputChange(file.url, "is new") for file in files if file.url not in planned]
 
 
 def warn_of_changes(folder: JobFolder) -> None:

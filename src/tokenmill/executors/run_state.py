@@ -90,6 +90,8 @@ class JobStatus:
     """The share that is done of the shard of ``left_seconds``; None if unknown."""
     is_stalled: bool = False
     """Whether a shard has stalled on a document, which ``message`` then names."""
+    is_cancelled: bool = False
+    """Whether a user has cancelled it; it is ``running`` until its tasks have stopped."""
 
 
 def read_run(run_url: str) -> dict[str, Any]:
@@ -285,9 +287,10 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueView | None)
     state: State = "waiting" if num_shards is None else "planned"
     message = activity.message
     progress: Mapping[str, Any] = {}
+    is_cancelled = folder.is_cancelled()
     if quarantined:
         state, message = "failed", _reasons(quarantined)
-    elif folder.is_cancelled():
+    elif is_cancelled:
         state, message = _cancelled_state(activity)
     elif leased:
         state = "running"
@@ -315,6 +318,7 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueView | None)
         message=message,
         left_seconds=progress.get("left_seconds"),
         shard_share=progress.get("share"),
+        is_cancelled=is_cancelled,
         is_stalled=progress.get("is_stalled", False),
         activity=activity.kind if has_queue else "",
     )

@@ -20,7 +20,7 @@ from urllib.parse import quote, unquote
 
 from fsspec.utils import glob_translate
 
-from tokenmill.errors import InputError, MissingExtraError, NetworkError
+from tokenmill.errors import ErrorTag, InputError, MissingExtraError, NetworkError
 from tokenmill.object_store import hub_cache
 from tokenmill.object_store.names import FileInfo
 from tokenmill.object_store.web import WebFile
@@ -260,7 +260,8 @@ class HubStore:
         else:
             what, fix = "the Hub refuses a request", f"check that the token may read {page}; {again}"
         got = f"{refusal.status} {message or refusal.reason}"
-        return InputError(what, where=refusal.url, got=got, fix=fix)
+        tag: ErrorTag = "no_such_revision" if code == "RevisionNotFound" else ""
+        return InputError(what, where=refusal.url, got=got, fix=fix, tag=tag)
 
 
 def is_offline() -> bool:
@@ -271,7 +272,7 @@ def is_offline() -> bool:
 def _refuse_offline() -> None:
     if is_offline():
         fix = "unset it; for nodes without internet, first tokenmill fetch SOURCE FOLDER"
-        raise InputError("the Hub may not be asked", where="HF_HUB_OFFLINE", fix=fix)
+        raise InputError("the Hub may not be asked", where="HF_HUB_OFFLINE", fix=fix, tag="offline")
 
 
 class _OneTry(WebClient):
@@ -311,7 +312,7 @@ def _ask_briefly(question: Callable[[HubStore], str]) -> str:
     except queue.Empty:
         raise NetworkError("the Hub is silent", got=f"did not answer in {_LOOKUP_SECONDS:g} s") from None
     if isinstance(answer, NetworkError):
-        raise NetworkError(answer.what, got=f"is out of reach: {answer.got.rpartition('the last: ')[2]}")
+        raise NetworkError(answer.what, got=f"is out of reach: {answer.last_problem or answer.got}")
     if isinstance(answer, Exception):
         raise answer
     return answer

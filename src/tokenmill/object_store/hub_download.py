@@ -215,7 +215,7 @@ def _explain_failure(error: Exception, url: str) -> TokenmillError:
     except InputError as refusal:
         return refusal
     except NetworkError as failure:
-        got = failure.got.rpartition("the last: ")[2]
+        got = failure.last_problem or failure.got
     return NetworkError(
         "the download of the model failed",
         where=url,

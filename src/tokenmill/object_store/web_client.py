@@ -238,12 +238,15 @@ class Retries:
         if seconds >= self._client.deadline_seconds(self.last_address) or asked_seconds > _MAX_ASKED_SECONDS:
             asked = f", and to wait {asked_seconds:.0f} s" if asked_seconds else ""
             origin = f" (at {host}, after a redirect)" if (host := self._other_host()) else ""
-            raise NetworkError(
+            last_problem = f"{problem}{asked}{origin}"
+            error = NetworkError(
                 "a server did not complete a request",
                 where=self.url,
-                got=f"{self._num_tries} tries in {seconds:.0f} s; the last: {problem}{asked}{origin}",
+                got=f"{self._num_tries} tries in {seconds:.0f} s; the last: {last_problem}",
                 fix=self._fix(),
             )
+            error.last_problem = last_problem
+            raise error
         if pause >= _LOGGED_SECONDS:
             _log.warning("%s: %s; the next try is in %.0f s", self.url, problem, pause)
         self._client.sleep(pause)

@@ -201,9 +201,8 @@ class _JobVerifier:
                 self.result.num_bytes += len(block)
                 self.on_progress(self.result)
         except InputError as error:
-            self._report_error(
-                shard, path, "is gone" if "not found" in error.what else "cannot be read", error
-            )
+            is_gone = isinstance(error.__cause__, FileNotFoundError)
+            self._report_error(shard, path, "is gone" if is_gone else "cannot be read", error)
         except OSError as error:
             self._report_error(shard, path, f"cannot be read: {error}", error)
         else:

@@ -73,7 +73,8 @@ class _Server:
         argv = python_command("-m", "tokenmill.cli", "serve")
         if task.job.resources.gpus and were_gpus_given():  # the user's own --device comes later, and wins
             argv += ["--device", "cuda"]
-        argv += ["--host", everywhere, "--port", "0", *config.words]
+        self._port_url = storage.join(task.exchange_url, "port.json")
+        argv += ["--host", everywhere, "--port", "0", "--port-file", self._port_url, *config.words]
         self._process = subprocess.Popen(
             ["/bin/sh", "-c", _IGNORING_USR1, "serve", *argv],
             cwd=config.folder,
@@ -91,14 +92,14 @@ class _Server:
                 continue
             self._lines.append(line.rstrip())
             self._task.log.info("%s", line.rstrip())
-            if not self._port and (match := re.search(r" at http://\S+?:(\d+);", line)):
-                self._port = int(match[1])
 
     def watch(self) -> None:
         """Monitor the server until it ends; raises as ``run`` does."""
         self._task.tell("loading the model")
         healthy_at = 0.0
         while self._process.poll() is None and not self._task.stop_requested():
+            if not self._port and storage.exists(self._port_url):
+                self._port = int(storage.read_json(self._port_url))
             if self._port and is_healthy(f"http://127.0.0.1:{self._port}"):
                 if not healthy_at:
                     self._publish()

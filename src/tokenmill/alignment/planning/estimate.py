@@ -39,10 +39,10 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
         found = {name: sizes_at(request.origins.get(name)) for name in sorted(names)}
         max_tokens, key = max_tokens_at(request.origins.get("examples"))
     except TokenmillError as error:  # the job that reads the input reports it in full
-        return JobEstimate(tables=(), values={}, problem=f"no estimate: {problem_text(error)}")
+        return JobEstimate.unknown(problem_text(error))
     sizes = {name: each for name, each in found.items() if each is not None}
     if len(sizes) < len(found) or not max_tokens:
-        return JobEstimate(tables=(), values={}, problem="no estimate: model or examples are not known yet")
+        return JobEstimate.unknown("model or examples are not known yet")
     hardware = request.hardware
     is_gpu = request.gpus > 0 and config.device != "cpu"
     world_size = request.num_tasks if request.is_gang else 1
@@ -80,9 +80,7 @@ def _saved_bytes(plan: CheckpointPlan, duration: Duration | None) -> int:
 def _estimate_setup(asked: Setup, request: EstimateRequest, max_tokens_key: str) -> JobEstimate:
     hardware = request.hardware
     if asked.is_gpu and not hardware.memory_bytes:
-        return JobEstimate(
-            tables=(), values={}, problem=f"no estimate: the hardware {hardware.name} has no memory_bytes"
-        )
+        return JobEstimate.unknown(f"the hardware {hardware.name} has no memory_bytes")
     limit = request.memory_bytes - hardware.reserved_bytes
     if asked.is_gpu:
         limit = usable_bytes(hardware.memory_bytes, hardware.reserved_bytes)

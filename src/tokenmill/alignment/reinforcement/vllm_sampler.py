@@ -93,7 +93,7 @@ def estimate_vllm(config: VllmConfig, training: OnPolicyConfig, request: Estimat
     try:
         sizes = sizes_at(request.origins.get("checkpoint"))
     except TokenmillError as error:  # the job that reads the input reports it in full
-        return JobEstimate(tables=(), values={}, problem=f"no estimate: {problem_text(error)}")
+        return JobEstimate.unknown(problem_text(error))
     num_gpus = int(request.gpus)
     if sizes is None or not num_gpus:
         return JobEstimate(tables=(), values={})

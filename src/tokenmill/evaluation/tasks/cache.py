@@ -56,7 +56,7 @@ def fetch(name: str, publication: Publication) -> str:
     except NetworkError as error:
         raise _out_of_reach(name, publication, error.got) from error
     except InputError as error:
-        if error.where == "HF_HUB_OFFLINE":
+        if error.tag == "offline":
             raise _out_of_reach(name, publication, "HF_HUB_OFFLINE is set") from error
         raise type(error)(
             f"{name} cannot be fetched: {error.what}",
@@ -137,7 +137,7 @@ def _files(publication: Publication) -> tuple[str, list[str]]:
     try:
         files = list_input(url)
     except InputError as error:
-        if not (publication.branch and error.what.endswith("no such revision")):
+        if not (publication.branch and error.tag == "no_such_revision"):
             raise
         _log.warning("%s is gone; the newest commit of %s is taken", url, publication.branch)
         files = list_input(_COMMIT.sub(f"@{publication.branch}", url))

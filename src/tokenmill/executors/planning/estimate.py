@@ -166,6 +166,13 @@ class JobEstimate:
     """Bytes of the weights that it writes; 0: none, or unknown."""
     hardware: str = ""
     """Name of the hardware description that it assumes."""
+    is_unknown: bool = False
+    """Whether ``problem`` only says why there is no estimate, so that the job may well run."""
+
+    @classmethod
+    def unknown(cls, reason: str) -> "JobEstimate":
+        """Return the result for a job that cannot be estimated."""
+        return cls(tables=(), values={}, problem=f"no estimate: {reason}", is_unknown=True)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -165,7 +165,7 @@ def _list_problems(estimates: Mapping[str, JobEstimate]) -> list[str]:
     """Return each problem once, the certain ones first; the members of a sweep often share theirs."""
     by_problem: dict[str, list[str]] = {}
     for name, each in sorted(estimates.items(), key=lambda pair: not pair[1].is_certain):
-        if each.problem and not each.problem.startswith("no estimate"):
+        if each.problem and not each.is_unknown:
             by_problem.setdefault(each.error.what if each.error else each.problem, []).append(name)
     lines = []
     for problem, (first, *others) in by_problem.items():

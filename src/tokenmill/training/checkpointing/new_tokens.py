@@ -136,7 +136,7 @@ def _estimate(config: NewTokens, request: EstimateRequest) -> JobEstimate:
     model = model_at(request.origins.get("checkpoint"))
     grown = _plan_tokenizer(config, request)
     if grown is None or model is None or "vocab_size" not in model.sizes:
-        return JobEstimate(tables=(), values={}, problem="no estimate: model or tokenizer are not known yet")
+        return JobEstimate.unknown("model or tokenizer are not known yet")
     num_rows = model.sizes["vocab_size"]
     text = _describe_growth(grown, num_rows)
     table = EstimateTable(title="vocabulary", columns=("what", "value"), rows=(("tokens", text),))

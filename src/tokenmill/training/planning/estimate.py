@@ -70,7 +70,7 @@ def estimate_training(
     if isinstance(config, TrainerConfig):
         found = sizing.planned(config, request.origins, request.num_tasks, has_gpus=request.gpus > 0)
         if found is None:
-            return JobEstimate(tables=(), values={}, problem="no estimate: another job chooses the model")
+            return JobEstimate.unknown("another job chooses the model")
         first_step = _first_step(config, request.origins.get("checkpoint"))
         chosen = {"chosen": size_values(found[0])} if found[0] != config else {}
         if found[0].device == "cpu":  # the trainer then leaves the job's GPUs idle

@@ -35,7 +35,7 @@ _TIMEOUT_CODES = (-9, 124, 137)
 _MAX_SUBMISSIONS = 5
 _NO_ANSWER = re.compile(
     r"timed out|Unable to contact|Connection refused|Zero Bytes|Transport endpoint|Communication connection"
-    r"|did not answer|temporarily|Slurm backup controller|Resource temporarily unavailable",
+    r"|temporarily|Slurm backup controller|Resource temporarily unavailable",
     re.IGNORECASE,
 )
 """Errors after which the job may exist."""
@@ -73,7 +73,7 @@ def submit(name: str, path: str, job: str, on_silence: Callable[[float], None] =
             ) from last
         if job_id := _find_job(name, on_silence):
             return job_id
-        if not _NO_ANSWER.search(str(last)):
+        if last.tag != "no_answer" and not _NO_ANSWER.search(last.got):
             break
         _log.warning("job %s: sbatch had no answer and the queue does not know %s: again", job, name)
     raise SubmissionError(
@@ -111,7 +111,9 @@ def _run_sbatch(arguments: Sequence[str], env: dict[str, str]) -> str:
     except RuntimeError as error:
         code = getattr(error.__cause__, "returncode", None)
         if code in _TIMEOUT_CODES:
-            raise SubmissionError(f"sbatch did not answer in {COMMAND_SECONDS:.0f} s") from error
+            raise SubmissionError(
+                f"sbatch did not answer in {COMMAND_SECONDS:.0f} s", tag="no_answer"
+            ) from error
         got = " ".join(str(error).split()) or f"exit code {code}"
         raise SubmissionError("sbatch failed", got=got) from error
 
@@ -140,7 +142,9 @@ def _without_options(shell: Mapping[str, str]) -> dict[str, str]:
 def _parse_job_id(answer: str) -> str:
     if match := re.search(r"job ([0-9]+)", answer):
         return match[1]
-    raise SubmissionError("sbatch did not answer as expected", got=answer.strip() or "nothing")
+    raise SubmissionError(
+        "sbatch did not answer as expected", got=answer.strip() or "nothing", tag="no_answer"
+    )
 
 
 def _find_job(name: str, on_silence: Callable[[float], None]) -> str:

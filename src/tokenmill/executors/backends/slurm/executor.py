@@ -282,7 +282,7 @@ class SlurmExecutor(SlurmQueue):
                 raise
             except SubmissionError as error:
                 self.cancel([launch])
-                if launch.after and "dependency" in str(error).lower():
+                if launch.after and "dependency" in error.got.lower():
                     # a dependency ended or was purged since the last poll; the next poll decides
                     _log.warning("job %s is not queued now: %s", launch.folder.job.name, error.got)
                     return
