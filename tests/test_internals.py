@@ -170,7 +170,7 @@ def test_trafilatura_extracts_without_its_patches(take_away, monkeypatch):
     take_away("trafilatura.xpaths")
     monkeypatch.setitem(sys.modules, "trafilatura.xpaths", None)
     with monkeypatch.context() as patch:  # trafilatura itself needs its parser afterwards
-        patch.delattr("trafilatura.utils.HTML_PARSER")
+        patch.delattr("trafilatura.utils.HTML_PARSER", raising=False)
         patch.setattr(extractors, "_cache_xpaths", extractors._cache_xpaths.__wrapped__)
         extract = extractors.trafilatura(frozenset())
     text = " ".join(["The river rose through the night."] * 12)
@@ -201,6 +201,7 @@ def importing(path):
 
 REQUIRED = {
     "torch.autograd.Variable._execution_engine": start_backward,
+    "numba.np.arrayobj.populate_array": importing("kernels/cpu/atomics.py"),
     "torch.utils._pytree.tree_unflatten": lambda: parameter_update._pytree.__wrapped__("tree_unflatten"),
     "torch.utils._python_dispatch.TorchDispatchMode": importing("models/layers/measure.py"),
     "numba.core.codegen.get_host_cpu_features": importing("kernels/cpu/machine_code.py"),

@@ -39,7 +39,7 @@ _CACHE_INTERNALS = (
     "compiler.CompileResult.lifted",
     "serialize.dumps",
 )
-"""What ``cache`` needs of Numba. Without it each process compiles, since Numba's own cache is not safe."""
+"""Parts of Numba that ``cache`` needs. Without them each process compiles: its own cache is not safe."""
 
 
 def optional(module: str, purpose: str, extra: str = "data") -> Any:

@@ -10,6 +10,7 @@ import safetensors.torch
 import torch
 import transformers
 from compare.families_peer import offset_in_qwen3_5
+from packaging.version import Version
 from rounding import rounding_limit
 
 from tokenmill.errors import FormatError, InputError
@@ -329,6 +330,9 @@ SMALL_EXPERTS = ExpertsConfig(num_experts=4, num_active=2, intermediate_size=8)
 
 
 def their_model(case: str) -> Any:
+    changed_cases = ("olmo3", "gemma4 unified", "gemma4 with per-layer", "qwen3_5", "mamba2 tied, in groups")
+    if case.startswith(changed_cases) and Version(transformers.__version__) < Version("5.23"):
+        pytest.skip("this transformers lacks the model, or computes or saves it otherwise than later ones")
     family, options = CASES[case]
     sizes = MAMBA if family == "Mamba2" else SIZES
     ends = {f"{name}_token_id": None for name in ("pad", "bos", "eos")}  # some are beyond the vocabulary

@@ -70,8 +70,10 @@ def trafilatura(options: frozenset[str]) -> Extractor:
 def _plain_elements() -> None:
     """Skip the parser's per-element class lookup in Python, which trafilatura does not need."""
     etree, html = optional("lxml.etree", "HTML extraction"), optional("lxml.html", "HTML extraction")
-    if has_internal("trafilatura.utils.HTML_PARSER.set_element_class_lookup"):
-        parser = optional("trafilatura.utils", "HTML extraction").HTML_PARSER
+    if not has_internal("trafilatura.utils"):
+        return
+    parser: Any = getattr(optional("trafilatura.utils", "HTML extraction"), "HTML_PARSER", None)
+    if parser is not None:  # from 2.4 on, trafilatura shares no parser and does this itself
         parser.set_element_class_lookup(
             etree.ElementDefaultClassLookup(
                 element=html.HtmlElement,

@@ -50,8 +50,8 @@ _LEFT_OUT = {
     "the multi-token prediction (MTP) blocks": re.compile(r"(model\.)?mtp\."),
 }
 _STACK = re.compile(r"(.+\.experts)\.(gate_up|down)_proj")
-_DECODER = re.compile(r"^(model\.)?language_model\.")
-"""Prefix of the decoder's tensors: as published, or as transformers names its modules."""
+_DECODER = re.compile(r"^model\.language_model\.(?=model\.)|^(model\.)?language_model\.")
+"""Prefix of the decoder's tensors: as transformers 5.5 saves Mistral 3, as published, or as in memory."""
 
 
 def is_state_spaces(content: Mapping[str, Any]) -> bool:
