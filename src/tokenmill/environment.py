@@ -1,8 +1,9 @@
 """The environment of this process: its variables, and defaults for the libraries that read their own."""
 
+import contextlib
 import os
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from tokenmill.system import LOOPBACK_INTERFACE
 
@@ -29,6 +30,20 @@ def variables() -> dict[str, str]:
 def user_variable(name: str) -> str:
     """Value of a variable, unless it is one of our defaults; else empty."""
     return "" if variable(name) == _defaults.get(name) else variable(name)
+
+
+@contextlib.contextmanager
+def use_variable(name: str, value: str) -> Iterator[None]:
+    """Set a variable for the child processes that start within the block."""
+    before = os.environ.get(name)
+    os.environ[name] = value
+    try:
+        yield
+    finally:
+        if before is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = before
 
 
 def set_defaults(values: Mapping[str, str]) -> None:

@@ -459,7 +459,8 @@ def added(default: T) -> T:
 def changed(default: T, *, was: T, is_added: bool = False) -> T:
     """Declare a field whose default was another one in an earlier release.
 
-    A job that such a release began keeps its identity and the former value; see ``executors.graph.lay_out``.
+    A job that such a release began keeps its identity and the former value; see ``compat.unrecorded``.
+    This serves the runs that have no record: a default that changes now needs a new edition.
     With ``is_added`` it was an ``added`` field, which those releases left out at that value.
     """
     return field(default=default, metadata={_WAS: was, _WAS_ADDED: is_added})

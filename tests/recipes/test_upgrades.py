@@ -7,9 +7,10 @@ import pytest
 
 import tokenmill
 from tokenmill import config, recipes
+from tokenmill.compat.unrecorded import editions
 from tokenmill.errors import ConfigError
 from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.inputs.finder import HOME
+from tokenmill.executors.inputs.finder import HOME, use_input_home
 from tokenmill.executors.planning.workload import workload_of
 from tokenmill.recipes import upgrades
 from tokenmill.recipes.editions import EDITION, file_of_edition
@@ -62,7 +63,8 @@ def test_a_written_value_is_not_taken_for_a_new_default(command):
 def test_an_override_may_name_what_only_the_earlier_edition_has(command, monkeypatch):
     earlier = file_of_edition(recipes.find_recipe("web"), 1)
     Path("new.yaml").write_text(Path(earlier).read_text().replace("  statistics:", "  renamed:"))
-    monkeypatch.setattr(upgrades, "file_of_edition", lambda url, edition: earlier if edition == 1 else url)
+    for module in (upgrades, editions):
+        monkeypatch.setattr(module, "file_of_edition", lambda url, edition: earlier if edition == 1 else url)
     command.append("jobs.statistics.resources.cpus=1")
     begun = begin("web", command)
     assert again("new.yaml", command) == begun
@@ -89,7 +91,9 @@ def test_the_installation_that_began_a_run_may_be_gone(command):
     shutil.copytree(HOME / "configs/data/url_lists", "old/configs/data/url_lists")
     job = "{entry: tokenmill.data.url_jobs.run_compile, inputs: {lists: lists}, sharding: {mode: whole}}"
     Path("a.yaml").write_text(f"name: a\ninputs: {{lists: configs/data/url_lists}}\njobs: {{compile: {job}}}")
-    tokenmill.run("a.yaml", "run", ["inputs.lists=old/configs/data/url_lists"], executor="local")
+    Path("old/configs/recipes").mkdir()
+    with use_input_home(Path("old").absolute()):
+        tokenmill.run("a.yaml", "run", executor="local")
     shutil.rmtree("old")
     tokenmill.run("a.yaml", "run", executor="local")
     assert len(list(Path("run/jobs").iterdir())) == 1

@@ -12,11 +12,11 @@ from training_programs import task_for
 
 from tokenmill import config, recipes, storage, values
 from tokenmill.checkpoint_index import index_digest, step_folder
+from tokenmill.compat.unrecorded.choices import keep_begun_trainings
 from tokenmill.errors import ConfigError
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Resources
 from tokenmill.recipes import benchmark_names
-from tokenmill.recipes.begun import keep_begun_trainings
 from tokenmill.training import on_the_fly
 from tokenmill.training.planning import size_choice, sizing
 from tokenmill.training.planning.sizing_config import SizingConfig

@@ -17,6 +17,7 @@ from tokenmill import checkpoint, recipes
 from tokenmill.checkpoint import Box, State
 from tokenmill.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.cli import app
+from tokenmill.compat.unrecorded.choices import keep_begun_trainings
 from tokenmill.data import tokenize
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.events import read_events
@@ -25,7 +26,6 @@ from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.models.continued import continued_model
 from tokenmill.models.huggingface.convert import shapes_of
-from tokenmill.recipes.begun import keep_begun_trainings
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.training import continued
 from tokenmill.training.checkpointing.pretrained import ModelExportConfig, export_model

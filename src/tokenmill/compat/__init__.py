@@ -2,6 +2,8 @@
 
 Nothing else in tokenmill imports this package: ``moved.txt`` leads from the released names to it. It gets
 fixes, but no features. Each module names its successor, and so does the table of docs/deprecated.md.
+
+The exception is ``unrecorded``, which is imported when a run folder has no record.
 """
 
 __all__: list[str] = []

@@ -2,7 +2,7 @@
 
 import hashlib
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -11,10 +11,12 @@ from tokenmill import moved, storage
 from tokenmill.errors import ConfigError, IdentityError
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.record.fields import EarlierJob
 from tokenmill.executors.record.files import is_job, is_run, locate_run_file
+from tokenmill.executors.record.stored import read_record
 from tokenmill.executors.run_state import read_run
 from tokenmill.executors.sources import Source
-from tokenmill.object_store.run_names import RUN_JSON
+from tokenmill.object_store.run_names import RECORD_JSON, RUN_JSON
 
 __all__ = ["Node", "lay_out", "refuse_foreign", "source_of", "write_run"]
 
@@ -36,12 +38,16 @@ class Node:
     parents: tuple[str, ...]
     """Jobs it waits for."""
 
+    @property
+    def folder_name(self) -> str:
+        """The name of its folder, which stays the same in a copy of the run."""
+        return _name_folder(self.job, self.identity)
+
 
 def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
     """Nodes of a recipe in order of the graph; nothing is written."""
     nodes: dict[str, Node] = {}
-    is_open = any(not (job.sharding.target_bytes and job.sharding.count) for job in recipe.jobs)
-    begun_folders = storage.list_names(storage.join(run_url, "jobs")) if is_open else []
+    earlier = read_record(run_url).earlier_jobs
     for job in recipe.in_order():
         sources: dict[str, Source] = {}
         identities: dict[str, str] = {}
@@ -54,59 +60,45 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
                 # an optional input that was not given has no source
                 sources |= {name: source} if (source := source_of(recipe, reference)) else {}
                 identities[name] = "\n".join(_identities(recipe, reference))
-        begun = _as_begun(_as_cut(job, identities, run_url, begun_folders), identities, run_url)
+        begun = _with_earlier_values(job, identities, earlier)
         identity = identity_of(begun, identities)
-        folder = _folder(run_url, job, identity)
+        folder = JobFolder(storage.join(run_url, "jobs", _name_folder(job, identity)))
         nodes[job.name] = Node(
             job=begun, identity=identity, folder=folder, sources=sources, parents=recipe.parents(job)
         )
     return nodes
 
 
-def _folder(run_url: str, job: Job, identity: str) -> JobFolder:
-    return JobFolder(storage.join(run_url, "jobs", f"{job.name}-{identity[:10]}"))
+def _name_folder(job: Job, identity: str) -> str:
+    return f"{job.name}-{identity[:10]}"
 
 
-def _as_cut(job: Job, input_identities: Mapping[str, str], run_url: str, folders: Sequence[str]) -> Job:
-    """The job with the sizes of shards that an earlier release began it with, if its recipe names none."""
-    sharding = job.sharding
-    own = _folder(run_url, job, identity_of(job, input_identities)).url.rpartition("/")[2]
-    if (sharding.target_bytes and sharding.count) or own in folders:
+def _with_earlier_values(
+    job: Job, input_identities: Mapping[str, str], earlier: Mapping[str, EarlierJob]
+) -> Job:
+    """Return the job with the values that the run's record has for it, if nothing else has changed."""
+    own = {name: values for name, values in earlier.items() if name.rpartition("-")[0] == job.name}
+    if not own:
         return job
-    for name in folders:
-        folder = JobFolder(storage.join(run_url, "jobs", name))
-        if name.rpartition("-")[0] != job.name or not is_job(folder.url):
-            continue
-        if folder.job.workload is not None:  # a user set the sizes, which must not outlast their --set
-            continue
-        sizes = {
-            key: getattr(sharding, key) or getattr(folder.job.sharding, key)
-            for key in ("target_bytes", "count")
-        }
-        former = replace(job, sharding=replace(sharding, **sizes), workload=None, sized=())
-        if (
-            identity_of(_as_begun(former, input_identities, run_url), input_identities)
-            == folder.record["identity"]
-        ):
-            return former
+    has_todays_sizes = _name_folder(job, identity_of(job, input_identities)) in own
+    for name, values in own.items():
+        sizes = {key: size for key, size in values.shard_sizes.items() if not getattr(job.sharding, key)}
+        cut = job
+        if sizes and not has_todays_sizes:
+            cut = replace(job, sharding=replace(job.sharding, **sizes), workload=None, sized=())
+        for former in (_with_former_defaults(cut, values), cut):
+            if former is not job and _name_folder(job, identity_of(former, input_identities)) == name:
+                return former
     return job
 
 
-def _as_begun(job: Job, input_identities: Mapping[str, str], run_url: str) -> Job:
-    """The job with the defaults of an earlier release, if that release began it in this run."""
-    if not job.former_config:
+def _with_former_defaults(job: Job, values: EarlierJob) -> Job:
+    if not job.former_config or values.former_defaults == "none":
         return job
-    former = replace(job, config=job.former_config)
-    folder = _folder(run_url, job, identity_of(former, input_identities))
-    if not is_job(folder.url):
-        return job
-    # an empty former_config marks values that a user set, which must not outlast their --set; but no user of
-    # a release without ``sized`` can have set an option that came with it
     has_only_new_options = all(job.config.get(key) == value for key, value in job.former_config.items())
-    is_earlier = folder.job.former_config != {} or (
-        has_only_new_options and "sized" not in folder.record["job"]
-    )
-    return former if is_earlier else job
+    if values.former_defaults == "all" or has_only_new_options:
+        return replace(job, config=job.former_config)
+    return job
 
 
 def source_of(recipe: Recipe, name: str) -> Source | None:
@@ -181,7 +173,9 @@ def refuse_foreign(recipe: Recipe, run_url: str) -> None:
                 got=old,
                 fix="choose another --run-dir",
             )
-    elif names := [name for name in storage.list_names(run_url) if name not in _OWN]:
+        return
+    names = [name for name in storage.list_names(run_url) if name not in _OWN]
+    if names and RECORD_JSON not in names:  # a run begins with its record
         raise IdentityError(
             "the folder is not empty and holds no run",
             where=run_url,
@@ -220,7 +214,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         {
             "name": node.job.name,
             "identity": node.identity,
-            "folder": f"jobs/{node.job.name}-{node.identity[:10]}",
+            "folder": f"jobs/{node.folder_name}",
             "parents": list(node.parents),
         }
         for node in nodes.values()
@@ -233,6 +227,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     sweep: Any = recorded.pop("sweep") or before.get("sweep")
     if (tracking := recorded.pop("tracking")) is None:
         tracking = before.get("tracking")
+    del recorded["choices"]
     del recorded["webhooks"]
     webhooks = sorted({*recipe.webhooks, *before.get("webhooks", ())})
     value = {

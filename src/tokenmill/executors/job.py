@@ -33,6 +33,7 @@ from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.executors.planning.sweep import Sweep
 from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.quota.layout import output_subfolder, reference_to
+from tokenmill.executors.record.fields import RunChoices
 from tokenmill.telemetry import Counters, ProgressMeter, Report
 from tokenmill.values import check_range
 
@@ -324,6 +325,8 @@ class Recipe:
     """The values of a ``TrackingConfig`` that were given; None: a run keeps those it has recorded."""
     webhooks: tuple[str, ...] = ()
     """Variables, files and digests of webhooks' URLs, which tasks hide; a run adds them to those it has."""
+    choices: RunChoices | None = field(default=None, compare=False)
+    """Set when it is loaded for a run folder, whose driver records them; None: a run keeps those it has."""
 
     def __post_init__(self) -> None:
         names = [job.name for job in self.jobs]

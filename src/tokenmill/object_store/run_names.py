@@ -8,3 +8,4 @@ __all__: list[str] = []
 RUN_JSON = "run.json"
 JOB_YAML = "job.yaml"
 MANIFEST_JSON = "manifest.json"
+RECORD_JSON = "run_record.json"

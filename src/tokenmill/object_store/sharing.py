@@ -13,14 +13,14 @@ import shlex
 import stat
 
 from tokenmill.object_store import lookup
-from tokenmill.object_store.run_names import JOB_YAML, RUN_JSON
+from tokenmill.object_store.run_names import JOB_YAML, RECORD_JSON, RUN_JSON
 
 __all__ = ["make_folders", "missing_permission", "share", "share_file", "user_name"]
 
 _MARK = ".shared-with-group"
 _FOLDER_BITS = stat.S_IRWXG | stat.S_ISGID
 _NAMES_CODE = re.compile(
-    rf"/({re.escape(RUN_JSON)}|{re.escape(JOB_YAML)}|"
+    rf"/({re.escape(RUN_JSON)}|{re.escape(RECORD_JSON)}|{re.escape(JOB_YAML)}|"
     r"(placement|telling|command)\.json|(code|code/site|container)/[^/]+)$"
 )
 

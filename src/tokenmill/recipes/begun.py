@@ -1,64 +1,112 @@
-"""Trainings that a run has begun stay the same jobs, if the defaults that the user spells out change nothing.
+"""The recorded choices that keep a run from repeating its work: how each is found, and how it is applied.
 
-A written default enters a training's config as ``explicit_defaults``, and so its identity, because the input
-``size`` or ``checkpoint`` might have another value. Once that input exists, it is known whether it does.
-
-Likewise a run that began with the folder of a model in the Hub's cache keeps it when the same name leads to
-the Hub's URL of the same commit.
+- The path of a shipped input is part of identities, and changes with the installation.
+- A model of the Hub has one identity as a folder in the cache, and another as the URL of the same commit.
+- A written default enters a training's config as ``explicit_defaults`` (its pins), and so its identity,
+  because the input ``size`` or ``checkpoint`` might have another value. Once that input exists, it is known
+  whether it does.
 """
 
 import contextlib
+import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, list_steps, read_index, state_of, step_folder
+from tokenmill.config import Override
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.graph import Node, lay_out
+from tokenmill.executors.inputs.finder import input_home
 from tokenmill.executors.inputs.model_names import describe_commit
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import input_files
 from tokenmill.executors.ports import role_of_entry
-from tokenmill.executors.record.files import is_job, is_run
-from tokenmill.executors.run_state import read_run
-from tokenmill.recipes.robots import keep_begun_without_robots
+from tokenmill.executors.record.fields import RunChoices
+from tokenmill.executors.record.files import is_run
+from tokenmill.executors.run_state import folders_of, read_run
+from tokenmill.recipes.robots import FOUND_INPUT, is_without_robots
 
-__all__ = ["keep_begun_trainings"]
+__all__: list[str] = []
 
 _KEY = "explicit_defaults"
+_log = logging.getLogger("tokenmill.driver")
 
 
-def keep_begun_trainings(recipe: Recipe, run_dir: str) -> Recipe:
-    """Return the recipe without those explicit defaults that would only make a run repeat its training."""
-    run_url = storage.absolute(run_dir)
-    recipe = keep_begun_without_robots(_with_begun_snapshots(recipe, run_url), run_url)
-    for job in recipe.in_order():
-        if (options := _training_options(job)) is None or _KEY not in options:
+def update_choices(
+    choices: RunChoices, recipe: Recipe, overrides: Sequence[Override], run_url: str
+) -> RunChoices:
+    """Return the choices that a run has once it is given a recipe."""
+    nodes = lay_out(recipe, run_url).values()
+    unwritten = _select_unwritten_inputs(recipe, overrides)
+    shipped = {name: url for name, url in unwritten.items() if is_in_installation(url)}
+    without_robots: set[str] = set()
+    if FOUND_INPUT not in recipe.inputs and (choices.without_robots or not is_run(run_url)):
+        without_robots = {*choices.without_robots, *list_without_robots(nodes)}
+    return replace(
+        choices,
+        shipped_inputs={**choices.shipped_inputs, **shipped},
+        without_robots=tuple(sorted(without_robots)),
+        trainings={**choices.trainings, **list_trainings(nodes)},
+    )
+
+
+def list_without_robots(nodes: Iterable[Node]) -> tuple[str, ...]:
+    """Return the folders of the extractions that have no records of robots.txt."""
+    return tuple(node.folder_name for node in nodes if is_without_robots(node.job))
+
+
+def list_trainings(nodes: Iterable[Node]) -> dict[str, tuple[str, ...]]:
+    """Return the pins of each pretraining, by its folder."""
+    return {node.folder_name: read_pins(node.job) for node in nodes if _training_options(node.job)}
+
+
+def is_in_installation(url: str) -> bool:
+    """Whether a path is among tokenmill's configs; without recipes beside them, they are the user's own."""
+    home, configs, _ = url.rpartition("/configs/")
+    return bool(configs) and os.path.isdir(f"{home}/configs/recipes")
+
+
+def _select_unwritten_inputs(recipe: Recipe, overrides: Sequence[Override]) -> dict[str, str]:
+    """Return the path of each input that has one, and that no override names."""
+    written = {override.path for override in overrides}
+    return {
+        name: urls[0]
+        for name, urls in recipe.inputs.items()
+        if len(urls) == 1 and ("inputs", name) not in written
+    }
+
+
+def keep_shipped_inputs(
+    recipe: Recipe, recorded: Mapping[str, str], overrides: Sequence[Override], run_url: str
+) -> Recipe:
+    """Return the recipe with its shipped inputs, such as blocklists, at their recorded paths.
+
+    A path that is gone is kept only if no job needs to read it any more.
+    """
+    inputs = dict(recipe.inputs)
+    for name, url in _select_unwritten_inputs(recipe, overrides).items():
+        before = recorded.get(name, url)
+        inner = url.removeprefix(str(input_home()))
+        if before == url or not (inner.startswith("/configs/") and before.endswith(inner)):
             continue
-        from tokenmill.models.continued import is_model_pin  # deferred: few runs get here
-
-        # The release before the model's defaults were pinned had the other pins already.
-        of_size = [key for key in options[_KEY] if not is_model_pin(key)]
-        for kept in ([], of_size) if of_size else ([],):
-            plain = replace(
-                job, config=_with_pins(job.config, kept), former_config=_with_pins(job.former_config, kept)
-            )
-            other = replace(
-                recipe, jobs=tuple(plain if each.name == job.name else each for each in recipe.jobs)
-            )
-            ours = lay_out(recipe, run_url)[job.name]
-            theirs = lay_out(other, run_url)[job.name]
-            if not _is_recorded(theirs) or _is_recorded(ours) or not _has_pinned_model(theirs, options):
-                continue
-            if kept == of_size or _changes_nothing(ours, options):
-                recipe = other
-                break
-    return recipe
+        if os.path.exists(before) or _is_read(name, run_url):
+            inputs[name] = (before,)
+            _log.warning("inputs.%s stays %s, of the installation that began this run", name, before)
+    return replace(recipe, inputs=inputs)
 
 
-def _with_begun_snapshots(recipe: Recipe, run_url: str) -> Recipe:
+def _is_read(name: str, run_url: str) -> bool:
+    """Whether all jobs that read a recipe input are complete."""
+    if not is_run(run_url):
+        return False
+    readers = [each for each in folders_of(run_url).values() if name in each.job.inputs.values()]
+    return all(reader.manifest() is not None for reader in readers)
+
+
+def keep_cached_models(recipe: Recipe, run_url: str) -> Recipe:
     """Return the recipe with each model of the Hub as the cached folder that the run began with, if any."""
     named = {name: urls[0] for name, urls in recipe.inputs.items() if len(urls) == 1}
     named = {name: url for name, url in named.items() if storage.is_hub_model(url)}
@@ -71,7 +119,62 @@ def _with_begun_snapshots(recipe: Recipe, run_url: str) -> Recipe:
         for path in begun.get(name, ())
         if os.path.exists(path) and describe_commit(path) == describe_commit(url)
     }
+    for name, (path,) in kept.items():
+        _log.warning("inputs.%s stays %s, the copy of that commit with which this run began", name, path)
     return replace(recipe, inputs={**recipe.inputs, **kept})
+
+
+def keep_trainings(recipe: Recipe, recorded: Mapping[str, tuple[str, ...]], run_url: str) -> Recipe:
+    """Return the recipe without those pins that would only make a run repeat a recorded training."""
+    for job in recipe.in_order():
+        recipe = keep_training(recipe, job, recorded, run_url)
+    return recipe
+
+
+def keep_training(recipe: Recipe, job: Job, recorded: Mapping[str, tuple[str, ...]], run_url: str) -> Recipe:
+    """As ``keep_trainings``, for one job."""
+    pins = read_pins(job)
+    fewer = {kept for kept in recorded.values() if set(kept) < set(pins)}
+    if not fewer:
+        return recipe
+    ours = lay_out(recipe, run_url)[job.name]
+    if ours.folder_name in recorded:
+        return recipe
+    options = _training_options(job) or {}
+    for kept in sorted(fewer):
+        other = with_pins(recipe, job, kept)
+        theirs = lay_out(other, run_url)[job.name]
+        if theirs.folder_name not in recorded or not _has_pinned_model(theirs, options):
+            continue
+        added = [key for key in pins if key not in kept]
+        if not select_size_pins(added) or _changes_nothing(ours, options):
+            _log.warning(
+                "job %s stays as it began, since it has your values of %s", job.name, ", ".join(added)
+            )
+            return other
+    return recipe
+
+
+def read_pins(job: Job) -> tuple[str, ...]:
+    """Return the defaults that are spelled out for a pretraining; none for other jobs."""
+    return tuple((_training_options(job) or {}).get(_KEY, ()))
+
+
+def select_size_pins(pins: Sequence[str]) -> list[str]:
+    """Return the pins that hold against the input ``size``; the others hold against a checkpoint's model."""
+    from tokenmill.models.continued import is_model_pin  # deferred: few runs get here
+
+    return [key for key in pins if not is_model_pin(key)]
+
+
+def with_pins(recipe: Recipe, job: Job, pins: Sequence[str]) -> Recipe:
+    """Return the recipe in which a job has these pins in place of its own."""
+    changed = replace(
+        job,
+        config=_replace_pins(job.config, list(pins)),
+        former_config=_replace_pins(job.former_config, list(pins)),
+    )
+    return replace(recipe, jobs=tuple(changed if each.name == job.name else each for each in recipe.jobs))
 
 
 def _training_options(job: Job) -> Mapping[str, Any] | None:
@@ -80,12 +183,12 @@ def _training_options(job: Job) -> Mapping[str, Any] | None:
     return options if role.name == "pretraining" and isinstance(options, Mapping) else None
 
 
-def _with_pins(value: Any, pins: list[str]) -> Any:
+def _replace_pins(value: Any, pins: list[str]) -> Any:
     """Return a config with these explicit defaults in place of its own."""
     if not isinstance(value, Mapping):
         return value
     return {
-        key: pins if key == _KEY else _with_pins(inner, pins)
+        key: pins if key == _KEY else _replace_pins(inner, pins)
         for key, inner in value.items()
         if pins or key != _KEY
     }
@@ -106,10 +209,6 @@ def _has_pinned_model(begun: Node, options: Mapping[str, Any]) -> bool:
             )
             return continued_model(saved, 0, options) == saved
     return False  # nothing is saved, so nothing is repeated
-
-
-def _is_recorded(node: Node) -> bool:
-    return is_job(node.folder.url)
 
 
 def _changes_nothing(node: Node, options: Mapping[str, Any]) -> bool:

@@ -1,4 +1,4 @@
-"""Editions of recipes: a new run gets today's, and a run that has begun keeps its own (see ``upgrades``).
+"""Editions of recipes: a new run gets today's, and a run that has begun keeps the one in its record.
 
 An edition differs from the one before it in up to three ways:
 
@@ -14,12 +14,13 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.executors.job import Recipe
+from tokenmill.executors.record.fields import EDITION
 from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 
 __all__ = ["EDITION", "file_of_edition", "has_new_defaults", "write_new_defaults"]
 
-EDITION = 3
 _TOKENIZE = "tokenmill.data.tokenize.run"
+"""By name and not by role: a custom entry with the role ``tokens`` lacks the option."""
 
 
 def file_of_edition(url: str, edition: int) -> str:

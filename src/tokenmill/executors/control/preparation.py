@@ -9,6 +9,7 @@ from tokenmill.executors.inputs.pins import pin_inputs
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.quota.restore import restore_released
 from tokenmill.executors.record.files import is_job
+from tokenmill.executors.record.stored import record_choices
 
 __all__ = ["prepare_run"]
 
@@ -28,6 +29,9 @@ def prepare_run(
         for node in nodes.values()
         if "definition" in node.job.config and not is_job(node.folder.url)
     ]
+    record_choices(
+        run_url, recipe.choices
+    )  # first, or a new run that is interrupted would pass for an old one
     write_run(recipe, run_url, nodes)
     restore_released(nodes)
     folders = [node.folder for node in nodes.values()]

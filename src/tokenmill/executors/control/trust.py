@@ -22,7 +22,7 @@ from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import IdentityError, TokenmillError
 from tokenmill.executors.secrets.streams import unfiltered
-from tokenmill.object_store.run_names import JOB_YAML, RUN_JSON
+from tokenmill.object_store.run_names import JOB_YAML, RECORD_JSON, RUN_JSON
 from tokenmill.object_store.sharing import user_name
 
 __all__: list[str] = []
@@ -30,8 +30,17 @@ __all__: list[str] = []
 TRUST_OPTION = "--trust-run"
 CONFIRMED_VARIABLE = "TOKENMILL_CONFIRMED_RUN"
 """The run for which a command has given the notice, before it started again under the frozen code."""
-_RECORDS = (RUN_JSON, "placement.json", "telling.json", "command.json", "code", "container", "jobs")
-_INNER_RECORDS = ("code/*", "code/site/*", "container/*", f"jobs/*/{JOB_YAML}")
+_RECORDS = (
+    RUN_JSON,
+    "placement.json",
+    "telling.json",
+    "command.json",
+    "code",
+    "container",
+    "jobs",
+    RECORD_JSON,
+)
+_INNER_RECORDS = ("code/*", "code/site/*", "code/sources/**/*", "container/*", f"jobs/*/{JOB_YAML}")
 _CODE_KEYS = ("entry", "kind", "function", "factory", "tools", "allow_modules")
 _DOTTED_NAME = re.compile(r"(?!tokenmill\.)\w+([.:]\w+)+")
 _MAX_SHOWN = 3
@@ -143,6 +152,7 @@ def _list_uses(run: Path) -> dict[str, list[str]]:
     placement = _read_texts(run / "placement.json")
     telling = _read_texts(run / "telling.json")
     snapshots = _select(_read_texts(run / "code/current.json"), "snapshot")
+    archives = _select(_read_texts(run / RECORD_JSON), "archive")
     names = [text for key in _CODE_KEYS for text in _select(jobs, key)]
     places = [text for _, text in jobs if text.startswith(("/", "~", "../")) or "://" in text]
     return {
@@ -150,6 +160,7 @@ def _list_uses(run: Path) -> dict[str, list[str]]:
         "custom code": [name for name in names if _DOTTED_NAME.fullmatch(name)],
         "commands": [" ".join(dict.fromkeys(map(_without_secrets, _select(jobs, "command"))))],
         "frozen code": [str(run / "code" / name) for name in snapshots],
+        "stored modules": [str(run / "code" / name) for name in archives if name],
         "executor": _select(placement, "executor"),
         "site, with its setup, programs, secrets and notifications": _select(placement, "site"),
         "secrets": [text for keys, text in record if keys[:2] == ("recipe", "secrets")],

@@ -35,6 +35,7 @@ _LINKED_LEVELS = 2
 _DOTTED = re.compile(r"[^\W\d]\w*([.:][^\W\d]\w*)+")
 _FILE_NAME = re.compile(r"[\w.-][\w ./-]{0,200}")
 _READS_FILES = re.compile(rb"__file__|__path__|importlib|pkgutil")
+_COMPUTES_IMPORTS = re.compile(rb"import_module|__import__|pkgutil|import \*")
 _INSTALLED = re.compile(r"/(site|dist)-packages/")
 _loaded: dict[str, tuple[object, str]] = {}
 """A module of this process -> its spec, and the digest that its file had at the first run."""
@@ -93,6 +94,24 @@ class UserModules:
         names = [name for job in jobs for name in (*_names_of(job), *job.allow_modules)]
         reached = self._follow(names, with_siblings=True)
         return {path: self._files[path] for path, top in reached.items() if top not in self.skipped}
+
+    def collect_sources(self, jobs: Iterable[Job]) -> dict[str, SourceFile]:
+        """Return the files that a repetition of some jobs needs, by their paths below ``PYTHONPATH``.
+
+        Every run stores them, so the rest of a package is parsed only if a computed name may lead there.
+        """
+        names = [name for job in jobs for name in (*_names_of(job), *job.allow_modules)]
+        reached = self._follow(names, with_siblings=False)
+        if any(_COMPUTES_IMPORTS.search(self._files[path].data) for path in reached):
+            reached = self._follow(names, with_siblings=True)
+        for path, top in reached.items():
+            if os.path.isdir(self.places[top]) and glob.glob("*.so", root_dir=os.path.dirname(path)):
+                self.skipped.setdefault(top, "it has compiled code")
+        return {
+            os.path.relpath(path, os.path.dirname(self.places[top])): self._files[path]
+            for path, top in reached.items()
+            if top not in self.skipped
+        }
 
     def linked_folders(self, files: Mapping[str, SourceFile]) -> list[str]:
         """Return the folders in which frozen modules may search for files that are not frozen."""

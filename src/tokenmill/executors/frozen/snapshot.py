@@ -35,6 +35,7 @@ from tokenmill.executors.frozen.packages import PACKAGES, installed_versions
 from tokenmill.executors.job import Job
 from tokenmill.executors.sites.site import Site
 from tokenmill.installer import upgrade_hint
+from tokenmill.object_store.sharing import make_folders
 
 __all__ = [
     "FrozenCode",
@@ -128,10 +129,10 @@ class Snapshot:
             storage.write_atomic(url, zip_of(self._members))
         usual = storage.local_path(url)
         package = self.record.tokenmill
-        _store_archive(usual, package, lambda: _pack_once(package, self._package), self._private_configs())
+        _store_frozen(usual, package, lambda: _pack_once(package, self._package), self._private_configs())
         if self._modules:
             name = archive_name("modules", self._modules)
-            _store_archive(usual, name, lambda: pack(self._modules), self._modules.values())
+            _store_frozen(usual, name, lambda: pack(self._modules), self._modules.values())
         storage.write_atomic(current_url(run_url), storage.dump_json(asdict(self.record)))
 
     def _private_configs(self) -> list[SourceFile]:
@@ -142,21 +143,30 @@ class Snapshot:
         return [file for file in configs if is_private(file.status)]
 
 
-def _store_archive(usual: Path, name: str, build: Callable[[], bytes], files: Collection[SourceFile]) -> None:
-    """Store an archive beside ``usual`` and with its permissions, less those that one of ``files`` lacks."""
-    path = usual.with_name(name)
+def store_archive(path: Path, usual: Path, build: Callable[[], bytes], files: Collection[SourceFile]) -> bool:
+    """Store an archive with the permissions of ``usual``, less those that one of ``files`` lacks.
+
+    Returns:
+        Whether it has fewer permissions.
+    """
     usual_mode = usual.stat().st_mode & 0o666
     mode = usual_mode & allowed_mode(files)
     if not _is_archive(str(path)):
         if mode == usual_mode:
             storage.write_atomic(str(path), build())
         else:
-            _write_private(path, build())
+            write_private(path, build())
     status = path.stat()
     if status.st_uid == os.getuid() and status.st_mode & 0o666 != mode:  # also after a chmod of a source
         path.chmod(mode)
+    return mode != usual_mode
+
+
+def _store_frozen(usual: Path, name: str, build: Callable[[], bytes], files: Collection[SourceFile]) -> None:
+    """Store an archive of a snapshot beside ``usual``, and warn if it is private."""
+    is_restricted = store_archive(usual.with_name(name), usual, build, files)
     private = sorted(file.path for file in files if is_private(file.status))
-    if private and mode != usual_mode:
+    if private and is_restricted:
         _log.warning(
             "only you can read %s, so the same holds for its frozen copy, and no colleague can resume this "
             "run. If it holds no secret: chmod g+r %s",
@@ -165,8 +175,9 @@ def _store_archive(usual: Path, name: str, build: Callable[[], bytes], files: Co
         )
 
 
-def _write_private(path: Path, data: bytes) -> None:
+def write_private(path: Path, data: bytes) -> None:
     """Replace a file by one that no other user can open at any moment."""
+    make_folders(str(path.parent))
     with tempfile.TemporaryDirectory(dir=path.parent, prefix=".") as folder:
         partial = os.path.join(folder, path.name)
         storage.write_atomic(partial, data)

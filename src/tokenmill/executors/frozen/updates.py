@@ -38,6 +38,8 @@ from tokenmill.executors.frozen.snapshot import (
 )
 from tokenmill.executors.graph import Node
 from tokenmill.executors.launch import Executor
+from tokenmill.executors.record.files import has_manifest
+from tokenmill.executors.record.software import record_software
 
 __all__ = ["prepare_code", "restart_frozen", "resume_command", "with_source_checks"]
 
@@ -46,7 +48,7 @@ _log = logging.getLogger("tokenmill.driver")
 
 
 def prepare_code(run_url: str, nodes: Mapping[str, Node], executor: Executor, *, is_successor: bool) -> None:
-    """Settle the code of a run's new launches, and warn of finished work that other code has made.
+    """Settle and record the code of new launches, and warn of finished work that other code has made.
 
     Args:
         run_url: the run folder, whose driver lock the caller holds.
@@ -57,13 +59,16 @@ def prepare_code(run_url: str, nodes: Mapping[str, Node], executor: Executor, *,
     frozen = read_frozen(run_url)
     jobs = [node.job for node in nodes.values()]
     folders = site_folders(executor.site) if isinstance(executor, FreezesCode) else []
+    is_todays_code = True
     if not isinstance(executor, FreezesCode) or not can_freeze(run_url):
         _leave_snapshot(run_url, frozen, executor)
         frozen = None
     elif frozen is None or not (is_successor or executor.code.keeps_snapshot):
         frozen = _freeze(run_url, Snapshot(jobs, executor.site), frozen)
-    elif os.path.exists(path := snapshot_path(run_url, frozen)):  # else the scripts report it
-        check_packages(path, "driver" if is_successor and variable("SLURM_JOB_ID") else "submitter")
+    else:
+        is_todays_code = False
+        if os.path.exists(path := snapshot_path(run_url, frozen)):  # else the scripts report it
+            check_packages(path, "driver" if is_successor and variable("SLURM_JOB_ID") else "submitter")
     modules = UserModules(folders)
     for name, node in nodes.items():
         digests = frozen.jobs.get(name, {}) if frozen else modules.digests(node.job, jobs)
@@ -71,6 +76,8 @@ def prepare_code(run_url: str, nodes: Mapping[str, Node], executor: Executor, *,
             record_modules(node.folder, digests)
         if not is_successor:
             warn_of_changed_modules(name, nodes, digests)
+    if is_todays_code and not all(has_manifest(node.folder.url) for node in nodes.values()):
+        record_software(run_url, jobs, modules, executor.name, frozen.snapshot if frozen else "")
 
 
 def _freeze(run_url: str, snapshot: Snapshot, before: FrozenCode | None) -> FrozenCode:

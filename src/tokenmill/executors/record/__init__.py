@@ -1,3 +1,10 @@
-"""The record of a run, and the names of its files."""
+"""The record of a run: how it began, and with which software it has worked.
+
+    command + RunChoices ──▶ passes ──▶ jobs ──▶ driver ──▶ <run>/run_record.json
+                                                       └──▶ <run>/code/sources-DIGEST.zip
+
+``fields`` defines the record, ``stored`` reads and writes it, and ``software`` adds versions and the user's
+modules. ``files`` recognises runs and jobs. ``compat.unrecorded`` guesses the record of a folder without one.
+"""
 
 __all__: list[str] = []

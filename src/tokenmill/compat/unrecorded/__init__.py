@@ -1,0 +1,8 @@
+"""Guesses of how a run began, for the folders of releases before 0.5, which have no record.
+
+``jobs`` needs only the folder. ``editions`` and ``choices`` need a command too: they build candidate jobs and
+probe for their folders. Nothing here writes; the next driver records the result. Later releases add no
+candidates.
+"""
+
+__all__: list[str] = []

@@ -1,0 +1,77 @@
+"""The shipped inputs, robots.txt records and explicit defaults of a run without a record."""
+
+import os
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.executors.graph import lay_out
+from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.record.files import is_job
+from tokenmill.executors.run_state import read_run
+from tokenmill.recipes import begun
+from tokenmill.recipes.robots import FOUND_INPUT, ROBOTS_ENTRIES, ROBOTS_INPUT
+
+__all__ = ["keep_begun_trainings", "keep_begun_without_robots"]
+
+
+def guess_shipped_inputs(run_url: str) -> dict[str, str]:
+    """Return the inputs of a run that are in an installation, or may have been in one that is gone."""
+    found = {}
+    for name, urls in read_run(run_url)["recipe"]["inputs"].items():
+        if len(urls) != 1 or "/configs/" not in urls[0] or not storage.is_local(urls[0]):
+            continue
+        if begun.is_in_installation(urls[0]) or not os.path.exists(urls[0]):
+            found[name] = urls[0]
+    return found
+
+
+def keep_begun_trainings(recipe: Recipe, run_dir: str) -> Recipe:
+    """Return the recipe without those explicit defaults that would only make a run repeat its training."""
+    run_url = storage.absolute(run_dir)
+    recipe = keep_begun_without_robots(begun.keep_cached_models(recipe, run_url), run_url)
+    for job in recipe.in_order():
+        pins = begun.read_pins(job)
+        if not pins:
+            continue
+        # The release before the model's defaults were pinned had the other pins already.
+        candidates = [begun.with_pins(recipe, job, kept) for kept in ((), begun.select_size_pins(pins), pins)]
+        nodes = [lay_out(candidate, run_url)[job.name] for candidate in candidates]
+        trainings = begun.list_trainings(node for node in nodes if is_job(node.folder.url))
+        recipe = begun.keep_training(recipe, job, trainings, run_url)
+    return recipe
+
+
+def keep_begun_without_robots(recipe: Recipe, run_url: str) -> Recipe:
+    """Leave out the records that the user has not named, if they would make a run repeat its extraction."""
+    if FOUND_INPUT not in recipe.inputs:
+        return recipe
+    readers = [job.name for job in recipe.jobs if ROBOTS_INPUT in job.inputs]
+
+    def is_begun(candidate: Recipe) -> bool:
+        nodes = lay_out(candidate, run_url)
+        return any(is_job(nodes[name].folder.url) for name in readers)
+
+    inputs = {name: paths for name, paths in recipe.inputs.items() if name != FOUND_INPUT}
+    jobs = [job for job in recipe.jobs if not job.entry.startswith(ROBOTS_ENTRIES)]
+    without = [
+        replace(recipe, inputs=inputs, jobs=tuple(_without_lookup(job, had_over=had_over) for job in jobs))
+        for had_over in (True, False)
+    ]
+    return next(filter(is_begun, [recipe, *without]), recipe)
+
+
+def _without_lookup(job: Job, *, had_over: bool) -> Job:
+    def without_block(config: Mapping[str, Any]) -> dict[str, Any]:
+        return {**config, "blocks": [block for block in config["blocks"] if block["kind"] != "robots_txt"]}
+
+    if ROBOTS_INPUT not in job.inputs:
+        return job
+    return replace(
+        job,
+        inputs={key: source for key, source in job.inputs.items() if key != ROBOTS_INPUT},
+        config=without_block(job.config),
+        former_config=job.former_config and without_block(job.former_config),
+        sharding=job.sharding if had_over else replace(job.sharding, over=""),
+    )

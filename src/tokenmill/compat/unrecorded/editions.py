@@ -1,0 +1,114 @@
+"""The edition of a run without a record.
+
+The command is applied to each edition of the recipe, and the edition of which the run has the most jobs is
+taken; of equal ones, the latest.
+"""
+
+import contextlib
+import logging
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+
+from tokenmill.compat.unrecorded.choices import guess_shipped_inputs, keep_begun_trainings
+from tokenmill.config import Override
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.graph import lay_out
+from tokenmill.executors.record.fields import RunChoices
+from tokenmill.executors.record.files import is_job
+from tokenmill.recipes import begun
+from tokenmill.recipes.editions import file_of_edition, has_new_defaults
+from tokenmill.recipes.upgrades import load_edition, select_understood
+
+__all__: list[str] = []
+
+_LAST_EDITION = 3
+"""The last edition that a release without records had."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Candidate:
+    """The jobs that a command has in one edition."""
+
+    has_new_defaults: bool
+    choices: RunChoices
+    folders: frozenset[str]
+    num_begun: int
+
+
+def guess_choices(
+    url: str, overrides: Sequence[Override], run_url: str, earlier_jobs: Collection[str]
+) -> tuple[RunChoices, bool]:
+    """Return the choices with which a command continues a run, and whether they are certain.
+
+    They are not if another edition fits ``earlier_jobs`` as well, as for a command with other inputs. To
+    record them then would keep the run's first command from finding its results again.
+    """
+    with _without_warnings():
+        last = _try_edition(url, overrides, run_url, _LAST_EDITION)
+        has_other_files = file_of_edition(url, 1) != url
+        if last is None and not has_other_files:
+            return RunChoices(), False  # loading it reports the error
+        if last and last.folders.issubset(earlier_jobs):
+            return last.choices, True
+        if last and not has_other_files and not last.has_new_defaults:
+            return last.choices, True
+        candidates = [last] if last else []
+        for edition in reversed(range(1, _LAST_EDITION)):
+            found = _try_edition(url, overrides, run_url, edition)
+            if found is None:
+                if last and last.num_begun < len(last.folders) and _is_of(edition, url, overrides, run_url):
+                    return RunChoices(edition=edition), False  # loading it names the settings that it lacks
+            elif last or found.num_begun == len(found.folders):  # some jobs are the same in every edition
+                candidates.append(found)
+    if not candidates:
+        return RunChoices(), False
+    best = max(candidates, key=lambda each: each.num_begun)
+    rivals = [
+        len(each.folders.intersection(earlier_jobs)) for each in candidates if each.folders != best.folders
+    ]
+    return best.choices, len(best.folders.intersection(earlier_jobs)) > max(rivals, default=0)
+
+
+def _try_edition(url: str, overrides: Sequence[Override], run_url: str, edition: int) -> _Candidate | None:
+    """Return None if the edition refuses the command."""
+    try:
+        recipe = load_edition(url, overrides, edition)
+    except (ConfigError, InputError):
+        return None
+    shipped = guess_shipped_inputs(run_url)
+    recipe = keep_begun_trainings(begun.keep_shipped_inputs(recipe, shipped, overrides, run_url), run_url)
+    nodes = lay_out(recipe, run_url).values()
+    started = [node for node in nodes if is_job(node.folder.url)]
+    choices = RunChoices(
+        edition=edition,
+        shipped_inputs=shipped,
+        without_robots=begun.list_without_robots(started),
+        trainings=begun.list_trainings(started),
+    )
+    folders = frozenset(node.folder_name for node in nodes)
+    return _Candidate(
+        has_new_defaults=has_new_defaults(recipe), choices=choices, folders=folders, num_begun=len(started)
+    )
+
+
+def _is_of(edition: int, url: str, overrides: Sequence[Override], run_url: str) -> bool:
+    """Whether a run is of an edition that refuses the command, judged by the overrides that it accepts."""
+    known = select_understood(url, overrides, edition)
+    earlier = _try_edition(url, known, run_url, edition)
+    last = _try_edition(url, known, run_url, _LAST_EDITION)
+    return earlier is not None and last is not None and earlier.num_begun > last.num_begun
+
+
+@contextlib.contextmanager
+def _without_warnings() -> Iterator[None]:
+    """Drop the warnings of candidates; the chosen one is loaded again."""
+
+    def drop(record: logging.LogRecord) -> bool:
+        return False
+
+    log = logging.getLogger("tokenmill.driver")
+    log.addFilter(drop)
+    try:
+        yield
+    finally:
+        log.removeFilter(drop)
