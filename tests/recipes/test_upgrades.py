@@ -9,9 +9,11 @@ import tokenmill
 from tokenmill import config, recipes
 from tokenmill.compat.unrecorded import editions
 from tokenmill.errors import ConfigError
+from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.inputs.finder import HOME, use_input_home
 from tokenmill.executors.planning.workload import workload_of
+from tokenmill.executors.record.stored import read_record
 from tokenmill.recipes import upgrades
 from tokenmill.recipes.editions import EDITION, file_of_edition
 
@@ -128,3 +130,35 @@ def test_a_chat_model_keeps_the_estimate_of_text_that_it_began_with(command):
     ]
     begun = begin("chat-model", overrides, 2)
     assert again("chat-model", overrides) == begun != again("chat-model", overrides, "other")
+
+
+def record(name, overrides):
+    """Do what ``run`` does before its first launch."""
+    recipe = upgrades.load_for_run(name, overrides, "run")[0]
+    run = str(Path("run").absolute())
+    prepare_run(recipe, run, lay_out(recipe, run), retry_failed=False, is_successor=False)
+    return identities(recipe)
+
+
+def test_the_edition_is_guessed_once_and_not_from_a_command_with_other_inputs(command, monkeypatch, caplog):
+    begun = begin("web", command)
+    shutil.copy("in.jsonl", "other.jsonl")
+    for _ in range(2):
+        record("web", [*command, "inputs.crawl=other.jsonl"])
+        assert read_record("run").choices is None
+    assert record("web", command) == begun
+    assert read_record("run").choices.edition == 1
+    monkeypatch.delattr(editions, "guess_choices")
+    monkeypatch.delattr("tokenmill.compat.unrecorded.jobs.guess_record")
+    caplog.clear()
+    assert again("web", command) == begun
+    assert "earlier edition" in caplog.text
+
+
+def test_a_recorded_run_does_not_take_a_set_value_for_an_old_default(command):
+    shutil.copytree(HOME / "configs/data/url_lists", "old/configs/data/url_lists")
+    Path("old/configs/recipes").mkdir()
+    shutil.copy(file_of_edition(recipes.find_recipe("web"), 1), "copy.yaml")
+    chosen = ["inputs.url_lists=old/configs/data/url_lists", "jobs.clean.config.blocks.pii.version=1"]
+    begun = record("copy.yaml", [*command, *chosen])
+    assert again("copy.yaml", command) == again("copy.yaml", command, "other") != begun

@@ -16,7 +16,9 @@ from tokenmill.compat.unrecorded.choices import keep_begun_trainings
 from tokenmill.errors import ConfigError
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Resources
+from tokenmill.executors.record.stored import record_choices
 from tokenmill.recipes import benchmark_names
+from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.training import on_the_fly
 from tokenmill.training.planning import size_choice, sizing
 from tokenmill.training.planning.sizing_config import SizingConfig
@@ -238,6 +240,13 @@ def test_a_begun_training_is_repeated_only_for_a_default_that_changes_it(
     assert keep_begun_trainings(written, run_url) == written != begun
     write_run(begun, run_url, lay_out(begun, run_url))
     assert keep_begun_trainings(written, run_url) == (begun if is_kept else written)
+    (tmp_path / "mine.yaml").write_text(SIZED.format(folder=tmp_path))
+    path = str(tmp_path / "mine.yaml")
+    for _ in ("guessed", "recorded"):
+        assert load_for_run(path, [f"jobs.train.config.{override}"], run_url)[0] == (
+            begun if is_kept else written
+        )
+        record_choices(run_url, load_for_run(path, [], run_url)[0].choices)
 
 
 @pytest.mark.parametrize("was_sized", [False, True])

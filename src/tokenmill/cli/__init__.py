@@ -37,6 +37,7 @@ _GROUPS = {
         "status": "show the progress of a run, or list the runs in folders; --watch",
         "logs": "print the logs of attempts",
         "resume": "continue a run, and try failed shards again; --set",
+        "repeat": "compute a run again from its folder, and compare the results",
         "cancel": "stop running and queued tasks",
     },
     "Use models": {
@@ -49,6 +50,7 @@ _GROUPS = {
     "Inspect runs and data": {
         "ui": "show runs in a browser: live curves, logs, scores, comparisons",
         "report": "write report.json and report.html",
+        "record": "show the release, packages and modules of a run, to cite it",
         "explain": "explain why a job waits, or why a shard has failed",
         "alerts": "list restarts, stalls and other events of a run; --send",
         "attach": "follow the log of a running attempt; --shell",
@@ -86,6 +88,7 @@ _GUESSES = {
     "fine-tune": "recipes sft",
     "compare": "ui runs",
     "list": "status runs",
+    "reproduce": "repeat RUN",
     "stop": "cancel RUN",
     "version": "--version",
 }

@@ -130,6 +130,12 @@ def record_modules(folder: JobFolder, digests: Mapping[str, str]) -> None:
         storage.write_atomic(folder.at(_MODULES), storage.dump_json(digests, indent=1))
 
 
+def read_modules(folder: JobFolder) -> dict[str, str]:
+    """Return the digests of the user's modules with which a job began."""
+    url = folder.at(_MODULES)
+    return dict(storage.read_json(url)) if storage.exists(url) else {}
+
+
 def warn_of_changed_modules(name: str, nodes: Mapping[str, Node], digests: Mapping[str, str]) -> None:
     """Warn if a job's finished work was made by other modules than those with these digests.
 
@@ -139,9 +145,9 @@ def warn_of_changed_modules(name: str, nodes: Mapping[str, Node], digests: Mappi
         digests: path below ``PYTHONPATH`` -> digest of the file that the job would import now.
     """
     folder = nodes[name].folder
-    if not digests or not storage.exists(folder.at(_MODULES)) or is_fresh(folder):
+    if not digests or is_fresh(folder):
         return
-    recorded = storage.read_json(folder.at(_MODULES))
+    recorded = read_modules(folder)
     changes = [file for file in sorted(digests) if recorded.get(file, digests[file]) != digests[file]]
     if not changes:
         return

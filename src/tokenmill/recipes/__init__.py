@@ -8,8 +8,9 @@
     keys/              finds the full key of a short one
     references         resolves ``${jobs.…}`` and ``${inputs.…}``
     building           imports every entry, builds its config and checks the names in the graph
-    upgrades           loads a recipe for a run folder, in the edition that the run began with
-    begun              keeps a run from repeating a training for a default that changes nothing
+    upgrades           loads a recipe for a run folder, with the choices in its record
+    begun              finds and applies those choices
+    repetition         the recorded jobs of a run, to compute them again
     role_checks        gives a custom entry the checks and estimates of its role
 
 The passes that add or complete jobs::

@@ -132,11 +132,15 @@ def test_the_records_of_a_dump_are_found_and_reach_report_and_card(source, dump,
     assert str(tmp_path.name) not in card.replace("\\", "")
 
 
-def test_a_run_that_began_without_records_stays_so_and_says_it(dump, tmp_path):
+@pytest.mark.parametrize("has_record", [True, False])
+def test_a_run_that_began_without_records_stays_so_and_says_it(has_record, dump, tmp_path, caplog):
     for more in (["inputs.robots_txt=none"], []):
         output = run("consent", tmp_path / "run", f"inputs.documents={dump}", *more)
         assert "robots.txt was not consulted for 3 kept documents" in output
         assert len(list(tmp_path.glob("run/jobs/*"))) == 1
+        assert ("began without the robots.txt records" in caplog.text) == (not more)
+        if not has_record:
+            (tmp_path / "run/run_record.json").unlink()
     assert "robots.txt was not consulted" in (tmp_path / "run/report.html").read_text()
 
 

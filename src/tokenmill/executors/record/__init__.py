@@ -4,7 +4,8 @@
                                                        └──▶ <run>/code/sources-DIGEST.zip
 
 ``fields`` defines the record, ``stored`` reads and writes it, and ``software`` adds versions and the user's
-modules. ``files`` recognises runs and jobs. ``compat.unrecorded`` guesses the record of a folder without one.
+modules. ``repeating`` takes them into a new run, and ``files`` recognises runs and jobs.
+``compat.unrecorded`` guesses the record of a folder without one.
 """
 
 __all__: list[str] = []

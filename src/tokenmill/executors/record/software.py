@@ -53,9 +53,9 @@ def record_software(
     if any(name.startswith(f"{MAIN}.") for job in jobs for name in modules.digests(job)):
         not_stored[MAIN] = "it is the calling script or notebook"
     if not storage.is_local(run_url):
-        for name in [name for name, file in files.items() if is_private(file.status)]:
-            not_stored[name] = "only its owner may read it, and an object store has no file modes"
-            del files[name]
+        private = {name.partition("/")[0] for name, file in files.items() if is_private(file.status)}
+        not_stored |= dict.fromkeys(private, "it has a private file, and an object store has no file modes")
+        files = {name: file for name, file in files.items() if name.partition("/")[0] not in private}
     now = replace(
         describe_installation(),
         executor=executor,

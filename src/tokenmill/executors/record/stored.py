@@ -7,6 +7,7 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, StorageError, VersionError
 from tokenmill.executors.record.fields import EDITION, RECORD_FORMAT, RunChoices, RunRecord
 from tokenmill.executors.record.files import is_run
+from tokenmill.installer import upgrade_hint
 from tokenmill.object_store.run_names import RECORD_JSON
 from tokenmill.values import build, plain
 
@@ -54,7 +55,7 @@ def _refuse_later(what: str, number: int, latest: int, url: str) -> None:
             where=url,
             expected=f"{what} {latest} or earlier",
             got=f"{what} {number}",
-            fix="upgrade tokenmill, or choose another --run-dir",
+            fix=upgrade_hint(),
         )
 
 

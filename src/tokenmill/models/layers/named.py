@@ -97,7 +97,8 @@ def changed_code_warning(state: State, where: str) -> str:
         return ""
     return (
         f"the code of {', '.join(changed)} has changed since {where} was trained, so the model may give "
-        "other results; for the trained model, put the earlier code first on PYTHONPATH"
+        "other results; for the trained model, put the earlier code first on PYTHONPATH; "
+        "`tokenmill record RUN` names the run's copy of it"
     )
 
 

@@ -1,0 +1,86 @@
+"""``tokenmill record``."""
+
+import contextlib
+import shlex
+import time
+
+from tokenmill import storage
+from tokenmill.api.placement import redactor_of
+from tokenmill.api.saved_command import read_command
+from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.changes import describe_changes
+from tokenmill.executors.record.fields import RunRecord, RunSoftware
+from tokenmill.executors.record.software import MAIN_PACKAGES, locate_archive, read_task_packages
+from tokenmill.executors.record.stored import read_record
+from tokenmill.executors.run_state import read_run
+from tokenmill.operations.tables import print_table
+from tokenmill.values import plain
+
+__all__: list[str] = []
+
+_UNKNOWN = "unknown"
+
+
+@command
+def record(run_dir: RunArgument, *, output: Output) -> None:
+    """Show the release, commit, edition, packages and modules of a run; --quiet lists all packages."""
+    run = read_run(run_dir)
+    run_url = storage.absolute(run_dir)
+    found = read_record(run_url)
+    packages = read_task_packages(run_url, found.software[-1]) if found.software else {}
+    if output.quiet and not packages:
+        raise InputError(
+            "the run has not recorded its packages",
+            where=run_url,
+            fix="without --quiet, this command shows what is known",
+        )
+    typed = _describe_command(run_url)
+    rows = [("last command", typed), ("repeats", found.repeats), *_list_choices(found)]
+    for index, software in enumerate(found.software):
+        since = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(software.since))
+        rows += [("continued" if index else "began", since), *_list_software(run_url, software)]
+    identities = {job["name"]: job["identity"] for job in run["jobs"]}
+    output.show(
+        {"recipe": run["name"], "command": typed, "identities": identities, **plain(found)},
+        lambda: print_table(["recipe", run["name"]], [row for row in rows if row[1]]),
+        quiet="\n".join(f"{name}=={version}" for name, version in packages.items() if name != "python"),
+    )
+
+
+def _describe_command(run_url: str) -> str:
+    """Return the saved command without its secrets; empty if another command than ``run`` began the run."""
+    with contextlib.suppress(ConfigError):
+        saved = read_command(run_url)
+        words = [
+            "tokenmill",
+            "run",
+            saved.recipe,
+            *(word for each in saved.overrides for word in ("--set", each)),
+        ]
+        return shlex.join(map(redactor_of(run_url).text, words))
+    return ""
+
+
+def _list_choices(found: RunRecord) -> list[tuple[str, str]]:
+    if found.choices is None:
+        return [("edition", f"{_UNKNOWN}: an earlier release began the run")]
+    return [
+        ("edition", str(found.choices.edition)),
+        *((f"inputs.{name}", path) for name, path in found.choices.shipped_inputs.items()),
+        ("without robots.txt", ", ".join(found.choices.without_robots)),
+    ]
+
+
+def _list_software(run_url: str, software: RunSoftware) -> list[tuple[str, str]]:
+    packages = read_task_packages(run_url, software)
+    versions = [f"{name} {packages[name]}" for name in MAIN_PACKAGES if name in packages]
+    return [
+        ("  tokenmill", f"{software.release or _UNKNOWN} (commit {software.commit or _UNKNOWN})"),
+        ("  executor", software.executor),
+        ("  platform", software.platform),
+        ("  packages", ", ".join(versions) or _UNKNOWN),
+        ("  modules", describe_changes(list(software.modules))),
+        ("  stored in", locate_archive(run_url, software.archive) if software.archive else ""),
+        *(("  not stored", f"{name}: {reason}") for name, reason in software.not_stored.items()),
+    ]

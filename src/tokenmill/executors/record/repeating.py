@@ -1,0 +1,155 @@
+"""The folder of a run that repeats another: its modules, its first records, and the comparison of results."""
+
+import contextlib
+import importlib
+import logging
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from tokenmill import storage
+from tokenmill.environment import use_variable
+from tokenmill.errors import ConfigError, IdentityError
+from tokenmill.executors import worker
+from tokenmill.executors.changes import describe_changes, read_modules
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.job import Job
+from tokenmill.executors.record.fields import RunChoices, RunRecord, RunSoftware
+from tokenmill.executors.record.software import MAIN_PACKAGES, describe_installation, restore_modules
+from tokenmill.executors.record.stored import read_record, write_record
+from tokenmill.executors.run_state import folders_of
+
+__all__: list[str] = []
+
+_log = logging.getLogger("tokenmill.driver")
+
+
+def choose_software(run_url: str) -> RunSoftware:
+    """Return the last software of a run that has the modules which its jobs began with.
+
+    A warning names all that is known to differ from it here.
+    """
+    began = {pair for folder in folders_of(run_url).values() for pair in read_modules(folder).items()}
+    entries = read_record(run_url).software or (RunSoftware(since=0, release=""),)
+    software = max(reversed(entries), key=lambda each: len(began & each.modules.items()))
+    if not software.packages:
+        _log.warning("the run has recorded neither versions nor modules, so it is repeated with today's")
+        return software
+    if edited := sorted({name for name, digest in began if software.modules.get(name, digest) != digest}):
+        _log.warning(
+            "the run's jobs had several versions of %s, and get the same now", describe_changes(edited)
+        )
+    elif len(entries) > 1:
+        _log.warning("the run was continued with other software, which `tokenmill record` lists")
+    for name, reason in software.not_stored.items():
+        _log.warning("the run has no copy of %s, so it is imported from here: %s", name, reason)
+    if changes := _list_differences(software, describe_installation()):
+        _log.warning(
+            "results may differ, since %s; `tokenmill record` has the run's versions",
+            describe_changes(changes),
+        )
+    return software
+
+
+def _list_differences(before: RunSoftware, now: RunSoftware) -> list[str]:
+    pairs = {
+        "tokenmill": (before.release, now.release),
+        "its commit": (before.commit or "unknown", now.commit or "unknown"),
+        "the platform": (before.platform, now.platform),
+    }
+    for name in sorted(before.packages, key=lambda each: each not in MAIN_PACKAGES):
+        pairs[name] = (before.packages[name], now.packages.get(name, "not installed"))
+    return [f"{name} was {old}, is {new}" for name, (old, new) in pairs.items() if old != new]
+
+
+def refuse_used_folder(run_url: str, new_url: str) -> None:
+    """Raise IdentityError unless a folder is empty or repeats this run already."""
+    names = [name for name in storage.list_names(new_url) if name != "torchrun"]
+    if names and read_record(new_url).repeats != run_url:
+        raise IdentityError(
+            "the folder is not empty, and holds no repetition of this run",
+            where=new_url,
+            got=", ".join(names[:5]),
+            fix="choose another --run-dir",
+        )
+
+
+def begin_repetition(run_url: str, new_url: str) -> None:
+    """Give a new folder its record, and the versions of the remote inputs that the run has read."""
+    choices = read_record(run_url).choices
+    record = RunRecord(repeats=run_url, choices=choices and RunChoices(edition=choices.edition))
+    storage.share_with_group(new_url)
+    write_record(new_url, record, is_first=True)
+    for name in storage.list_names(storage.join(run_url, "inputs")):
+        listing = storage.read_bytes(storage.join(run_url, "inputs", name))
+        storage.publish_once(storage.join(new_url, "inputs", name), listing)
+
+
+@contextlib.contextmanager
+def use_stored_modules(run_url: str, software: RunSoftware, new_url: str) -> Iterator[None]:
+    """Put a run's copy of the user's modules first on the path of this process and of its children.
+
+    It is unpacked in the new run, which other nodes can read; without a local one, in a temporary folder.
+    """
+    with contextlib.ExitStack() as stack:
+        if software.archive:
+            if new_url and storage.is_local(new_url) and ":" not in new_url:  # PYTHONPATH has no escape
+                folder = storage.local_path(new_url) / "code" / "sources"
+            else:
+                folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            restore_modules(run_url, software, folder)
+            sys.path.insert(0, str(folder))
+            stack.callback(sys.path.remove, str(folder))
+            stack.enter_context(use_variable("PYTHONPATH", worker.python_path(str(folder))))
+            importlib.invalidate_caches()
+        yield
+
+
+def refuse_hidden_modules(software: RunSoftware, jobs: Sequence[Job], site_folders: Sequence[str]) -> None:
+    """Raise ConfigError if tasks would import other files in place of the stored modules."""
+    found = UserModules(site_folders).collect_sources(jobs)
+    others = [
+        file.path for name, file in found.items() if software.modules.get(name, file.digest) != file.digest
+    ]
+    if others:
+        raise ConfigError(
+            "other versions of the run's modules precede its copies",
+            where="the site's PYTHONPATH",
+            got=describe_changes(others),
+            fix="take their folder out of the site's variables",
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class RepeatedPort:
+    """An output port of a job that is complete in a run and in its repetition."""
+
+    name: str
+    """``job.port``."""
+    num_files: int
+    different: tuple[str, ...]
+    """Files that have another checksum, or that only one run has."""
+
+
+def compare_results(run_url: str, new_url: str) -> list[RepeatedPort]:
+    """Compare the recorded checksums of two runs. Of a checkpoint only tensors count: its index has times."""
+    before = _read_checksums(run_url)
+    ports = []
+    for port, files in _read_checksums(new_url).items():
+        if port in before:
+            names = sorted({*files, *before[port]})
+            names = [name for name in names if name.endswith(".safetensors")] or names
+            different = tuple(name for name in names if files.get(name) != before[port].get(name))
+            ports.append(RepeatedPort(name=port, num_files=len(names), different=different))
+    return ports
+
+
+def _read_checksums(run_url: str) -> Mapping[str, Mapping[str, str]]:
+    checksums: dict[str, dict[str, str]] = {}
+    for job, folder in folders_of(run_url).items():
+        for output in (folder.manifest() or {}).get("outputs", ()):
+            port, _, name = output["name"].partition("/")
+            checksums.setdefault(f"{job}.{port}", {})[name] = output["sha256"]
+    return checksums

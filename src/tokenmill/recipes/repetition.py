@@ -1,0 +1,216 @@
+"""The recipe that repeats a run: its recorded jobs, with the inputs as they are found here.
+
+No pass runs again, so neither today's defaults nor this machine's cores change a job. A job that cannot or
+must not be computed again becomes an input, which names its stored result and so keeps all later identities.
+"""
+
+import logging
+import os
+import shlex
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from tokenmill import config, storage
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.graph import source_of
+from tokenmill.executors.inputs.finder import HOME, InputFinder, check_files
+from tokenmill.executors.inputs.listing import list_input
+from tokenmill.executors.job import Recipe, Result
+from tokenmill.executors.ledger import JobFolder, input_files
+from tokenmill.executors.plan import load_header
+from tokenmill.executors.planning.hardware import read_run_hardware
+from tokenmill.executors.planning.sweep import recorded_sweep
+from tokenmill.executors.ports import role_of_entry
+from tokenmill.executors.record.files import has_manifest, locate_run_file
+from tokenmill.executors.record.stored import read_record
+from tokenmill.executors.run_state import folders_of, read_run
+from tokenmill.recipes.building import recipe_of_run
+
+__all__: list[str] = []
+
+_TRAININGS = ("pretraining", "sft", "dpo", "reinforcement")
+"""Roles that are reused only on request: a repetition without them would prove nothing."""
+_log = logging.getLogger("tokenmill.driver")
+
+
+def load_repetition(run_url: str, overrides: Sequence[config.Override], reuse: Collection[str]) -> Recipe:
+    """Return the recipe that repeats a run, whose modules must be importable.
+
+    Args:
+        run_url: the run, or a copy of it.
+        overrides: new places of its inputs.
+        reuse: jobs whose stored results are taken in any case.
+
+    Raises:
+        ConfigError: an override names no input, a job is unknown, or none is left to compute.
+        InputError: an input is missing, and no stored result can take its place.
+    """
+    run = read_run(run_url)
+    recipe = recipe_of_run(run["recipe"], locate_run_file(run_url))
+    recipe = _with_moved_inputs(
+        recipe, _find_shipped_inputs(recipe, run_url) | _read_places(recipe, overrides)
+    )
+    folders = folders_of(run_url)
+    reasons = _choose_reused(recipe, folders, reuse)
+    if len(reasons) == len(recipe.jobs):
+        raise ConfigError(
+            "no job is left to compute again",
+            where=run_url,
+            got="; ".join(f"{name}: {reason}" for name, reason in reasons.items()),
+            fix="--set inputs.NAME=PATH for an input that has moved, or fewer --reuse",
+        )
+    for name, reason in reasons.items():
+        _log.warning("job %s is not repeated, and its stored result is used: %s", name, reason)
+    recipe = _with_stored_results(recipe, {name: folders[name] for name in reasons})
+    for job in recipe.jobs:
+        place = config.Place(locate_run_file(run_url), ("jobs", job.name, "config"))
+        check_files(config.build(config.load_entry(job.entry)[1], job.config, place), place)
+    _warn_of_other_sizes(recipe, folders)
+    sweep = recorded_sweep(run)
+    if sweep:
+        sweep = replace(sweep, jobs={name: job for name, job in sweep.jobs.items() if name not in reasons})
+    secrets = _select_secrets(recipe.secrets)
+    return replace(recipe, budget=None, hardware=read_run_hardware(run_url), sweep=sweep, secrets=secrets)
+
+
+def _read_places(recipe: Recipe, overrides: Sequence[config.Override]) -> dict[str, list[str]]:
+    places = {}
+    for override in overrides:
+        name = override.path[-1]
+        paths = override.value if isinstance(override.value, list) else [override.value]
+        if override.path != ("inputs", name) or not all(isinstance(path, str) for path in paths):
+            raise ConfigError(
+                "a repetition changes only the places of inputs",
+                where=override.origin,
+                expected="inputs.NAME=PATH",
+                fix=f"to change a value of a run: tokenmill resume RUN {override.option}",
+            )
+        if not recipe.inputs.get(name):
+            raise config.unknown(
+                "input", name, [key for key, urls in recipe.inputs.items() if urls], override.origin
+            )
+        places[name] = paths
+    return places
+
+
+def _find_shipped_inputs(recipe: Recipe, run_url: str) -> dict[str, list[str]]:
+    """Return this installation's path for each input of an installation that is not here."""
+    choices = read_record(run_url).choices
+    places = {}
+    for name, url in choices.shipped_inputs.items() if choices else ():
+        here = HOME / "configs" / url.rpartition("/configs/")[2]
+        if recipe.inputs.get(name) == (url,) and not os.path.exists(url) and here.exists():
+            places[name] = [str(here)]
+    return places
+
+
+def _with_moved_inputs(recipe: Recipe, places: Mapping[str, list[str]]) -> Recipe:
+    finder = InputFinder(True, config.Place("--set"))
+    inputs = {name: finder.urls(name, paths) for name, paths in places.items()}
+    # A config has the path of each input that it referred to as ${inputs.NAME}.
+    moves = {recipe.inputs[name][0]: urls[0] for name, urls in inputs.items()}
+    return replace(
+        recipe,
+        inputs={**recipe.inputs, **inputs},
+        results={**recipe.results, **finder.results},
+        jobs=tuple(replace(job, config=_replace_paths(job.config, moves)) for job in recipe.jobs),
+    )
+
+
+def _replace_paths(value: Any, moves: Mapping[str, str]) -> Any:
+    if isinstance(value, Mapping):
+        return {key: _replace_paths(inner, moves) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [_replace_paths(inner, moves) for inner in value]
+    return moves.get(value, value) if isinstance(value, str) else value
+
+
+def _is_missing(recipe: Recipe, url: str) -> bool:
+    if url in recipe.results:
+        return not has_manifest(recipe.results[url].folder)
+    try:
+        return storage.is_local(url) and not list_input(url)
+    except InputError:  # a list of paths that is gone
+        return True
+
+
+def _choose_reused(
+    recipe: Recipe, folders: Mapping[str, JobFolder], asked: Collection[str]
+) -> dict[str, str]:
+    """Return the jobs that are not computed again, each with the reason."""
+    complete = [name for name, folder in folders.items() if has_manifest(folder.url)]
+    for name in asked:
+        if name not in complete:
+            raise config.unknown("complete job", name, complete, "--reuse")
+    missing = {name: url for name, urls in recipe.inputs.items() for url in urls if _is_missing(recipe, url)}
+    reasons = {}
+    for job in recipe.in_order():
+        role = role_of_entry(job.entry).name
+        lacked = next((name for name in job.inputs.values() if name in missing), "")
+        option = f"--set {shlex.quote(f'inputs.{lacked}=PATH')}"
+        if job.name in asked:
+            reasons[job.name] = "--reuse names it"
+        elif role == "size" and job.name in complete:
+            reasons[job.name] = "the size of a model may follow from the speed of the machine"
+        elif lacked and job.name in complete and role not in _TRAININGS:
+            reasons[job.name] = f"{missing[lacked]} is not here ({option} gives its new place)"
+        elif lacked:
+            raise InputError(
+                f"the input {lacked!r} is not there", where=f"job {job.name}", got=missing[lacked], fix=option
+            )
+    return reasons
+
+
+def _with_stored_results(recipe: Recipe, reused: Mapping[str, JobFolder]) -> Recipe:
+    """Return the recipe without some jobs, and without the inputs that only they read."""
+    inputs: dict[str, tuple[str, ...]] = {}
+    results = dict(recipe.results)
+    jobs = []
+    for job in (each for each in recipe.jobs if each.name not in reused):
+        sources = dict(job.inputs)
+        for key, reference in job.inputs.items():
+            parent, _, port = reference.partition(".")
+            if parent in reused:
+                folder = reused[parent]
+                text = f"{folder.run_url}:{reference}"
+                sources[key] = f"stored:{parent}:{port}"
+                inputs[sources[key]] = (text,)
+                results[text] = Result(folder=folder.url, identity=folder.record["identity"], port=port)
+            elif reference in recipe.inputs:
+                inputs[reference] = recipe.inputs[reference]
+        jobs.append(
+            replace(job, inputs=sources, after=tuple(name for name in job.after if name not in reused))
+        )
+    return replace(recipe, inputs=inputs, results=results, jobs=tuple(jobs))
+
+
+def _warn_of_other_sizes(recipe: Recipe, folders: Mapping[str, JobFolder]) -> None:
+    """Compare local inputs with the run's plans by the sizes of their files; a copy has other times."""
+    readers = {name: (job.name, key) for job in recipe.jobs for key, name in job.inputs.items()}
+    for name, urls in recipe.inputs.items():
+        job, key = readers[name]
+        plan = folders[job].at("plan.jsonl")
+        source = source_of(recipe, name)
+        if source is None or not all(map(storage.is_local, urls)) or not storage.exists(plan):
+            continue
+        before = sorted(row[2] for row in load_header(plan)["files"].get(key, ()))
+        now = sorted(file.num_bytes for file in input_files(source, key))
+        if before and before != now:
+            _log.warning(
+                "inputs.%s is not what the run has read: it had %d bytes in %d files, and has %d in %d",
+                *(name, sum(before), len(before), sum(now), len(now)),
+            )
+
+
+def _select_secrets(files: Mapping[str, str]) -> dict[str, str]:
+    """Return the secrets whose files this account has."""
+    found = {name: path for name, path in files.items() if os.access(os.path.expanduser(path), os.R_OK)}
+    for name in sorted(files.keys() - found.keys()):
+        _log.warning(
+            "the secret %s is left out, since %s cannot be read. If a job needs it, set that variable, "
+            "or name its file in the site's secrets",
+            name,
+            files[name],
+        )
+    return found

@@ -1,0 +1,240 @@
+"""``record`` shows how a run began, and ``repeat`` computes it again from its folder."""
+
+import importlib.metadata
+import json
+import os
+import random
+import shutil
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+import tokenmill
+from tokenmill import storage
+from tokenmill.cli import app
+from tokenmill.commit import find_commit
+from tokenmill.executors.control import trust
+from tokenmill.executors.record.stored import read_record
+
+ENTRY = """
+from dataclasses import dataclass
+from pathlib import Path
+
+@dataclass(frozen=True)
+class Config:
+    address: str = ""
+
+def run(config: Config, task):
+    with task.output("text/a.txt") as file:
+        file.write(Path(task.inputs("text")[0].url).read_bytes())
+        file.write(Path(__file__).with_name("word.txt").read_bytes())
+"""
+RECIPE = """
+name: mine
+inputs: {text: in.txt}
+jobs:
+  first: {entry: lost_idea.entry.run, inputs: {text: text}, sharding: {mode: whole}}
+  second: {entry: lost_idea.entry.run, inputs: {text: first.text}, sharding: {mode: whole}}
+"""
+
+
+def forget_modules():
+    for name in [name for name in sys.modules if name.startswith("lost_idea")]:
+        del sys.modules[name]
+
+
+def mill(line, code=0):
+    forget_modules()
+    words = line.split()
+    if words[0] in ("run", "repeat") and "--executor" not in words:
+        words.append("--executor=local")
+    result = CliRunner().invoke(app, words, catch_exceptions=False)
+    assert result.exit_code == code, result.output
+    return result
+
+
+def read_files(folder):
+    return {path: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def read_result(run):
+    return Path(run, "latest/second/text/a.txt").read_text()
+
+
+@pytest.fixture(autouse=True)
+def package(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    umask = os.umask(0o022)
+    folder = tmp_path / "code/lost_idea"
+    folder.mkdir(parents=True)
+    for name, text in {"__init__.py": "", "entry.py": ENTRY, "word.txt": "+", "keys.py": ""}.items():
+        (folder / name).write_text(text)
+    Path("mine.yaml").write_text(RECIPE)
+    Path("in.txt").write_text("in")
+    monkeypatch.syspath_prepend(folder.parent)
+    monkeypatch.setenv("PYTHONPATH", str(folder.parent))
+    yield folder
+    forget_modules()
+    os.umask(umask)
+
+
+def test_the_record_has_what_a_citation_needs_and_no_secret():
+    mill(
+        "run mine.yaml --run-dir run --set jobs.first.config.address=https://me:hunter2hunter2@example.org/a"
+    )
+    [software] = json.loads(mill("record run --json").stdout)["software"]
+    assert (software["release"], software["executor"]) == (tokenmill.__version__, "local")
+    assert software["commit"][:12] == find_commit()[:12]
+    assert sorted(software["modules"]) == [
+        f"lost_idea/{name}" for name in ("__init__.py", "entry.py", "word.txt")
+    ]
+    assert f"numpy=={importlib.metadata.version('numpy')}" in mill("record run --quiet").stdout.split()
+    for text in (mill("record run").stdout, mill("record run --json").stdout):
+        assert "example.org" in text
+        assert "hunter2" not in text
+
+
+@pytest.mark.slow_except("local")
+@pytest.mark.parametrize("executor", ["local", "processes"])
+def test_a_moved_run_is_repeated_without_its_module_recipe_and_input(executor, package):
+    mill(f"run mine.yaml --run-dir run --executor {executor}")
+    shutil.rmtree(package)
+    Path("mine.yaml").unlink()
+    Path("run").rename("copy")
+    Path("in.txt").rename("moved.txt")
+    before = read_files("copy")
+    mill("repeat copy --dry-run")
+    assert not Path("copy-repeat").exists()
+    for _ in range(2):
+        shown = json.loads(mill(f"repeat copy --json --executor {executor}").stdout)
+        assert shown["results"] == [{"name": "second.text", "num_files": 1, "different": []}]
+    assert "first.text" in mill("repeat copy --run-dir whole --set inputs.text=moved.txt").stdout
+    assert read_result("copy-repeat") == read_result("whole") == "in++"
+    assert read_files("copy") == before
+
+
+def test_the_modules_that_made_the_results_precede_later_ones(package):
+    mill("run mine.yaml --run-dir run")
+    (package / "word.txt").write_text("-")
+    mill("run mine.yaml --run-dir run")
+    assert len(read_record("run").software) == 1  # it had nothing to do
+    mill("run mine.yaml --run-dir run --set jobs.first.config.address=other")
+    mill("run mine.yaml --run-dir run")
+    assert len(read_record("run").software) == 2
+    mill("repeat run")
+    assert read_result("run-repeat") == "in++"
+    Path("site.yaml").write_text(f"variables: {{PYTHONPATH: {package.parent}}}")
+    assert "precede its copies" in mill("repeat run --dry-run --executor slurm --site site.yaml", 1).output
+
+
+def test_a_module_with_a_computed_name_is_stored(package):
+    (package / "__init__.py").write_text("import importlib; importlib.import_module(__name__ + '.keys')")
+    mill("run mine.yaml --run-dir run")
+    shutil.rmtree(package)
+    mill("repeat run")
+
+
+def test_other_inputs_versions_and_results_are_reported(monkeypatch, caplog):
+    with monkeypatch.context() as patch:
+        patch.setattr("tokenmill.executors.record.software.installed_versions", lambda: {"numpy": "1.0"})
+        mill("run mine.yaml --run-dir run")
+    Path("in.txt").write_text("other")
+    assert [port["different"] for port in json.loads(mill("repeat run --json").stdout)["results"]] == [
+        ["a.txt"]
+    ] * 2
+    assert "numpy was 1.0" in caplog.text
+    assert "inputs.text is not what the run has read" in caplog.text
+
+
+def test_a_private_module_stays_private(package, tmp_path):
+    (package / "entry.py").chmod(0o600)
+    mill("run mine.yaml --run-dir run")
+    mill("repeat run")
+    copies = [*Path().glob("run*/code/sources-*.zip"), Path("run-repeat/code/sources/lost_idea/entry.py")]
+    assert [path.stat().st_mode & 0o777 for path in copies] == [0o600] * 3
+    Path("mine.yaml").write_text(RECIPE.partition("  second")[0])
+    remote = f"memory://{tmp_path.name}/run"
+    mill(f"run mine.yaml --run-dir {remote}")
+    [software] = read_record(remote).software
+    assert list(software.not_stored) == ["lost_idea"]
+    assert not storage.list_names(f"{remote}/code")
+
+
+def test_nothing_of_another_account_is_imported_without_consent(monkeypatch):
+    mill("run mine.yaml --run-dir run")
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    monkeypatch.setattr(trust, "_is_at_terminal", lambda: True)
+    monkeypatch.setattr(trust, "_ask", lambda notice: False)
+    for line, code in (("record run", 0), ("repeat run", 1), ("repeat run --dry-run", 1)):
+        assert "sources-" in mill(line, code).output
+        assert "lost_idea" not in sys.modules
+    assert not Path("run-repeat").exists()
+
+
+def test_refusals():
+    assert "no run in this folder" in mill("repeat run", 1).output
+    mill("run mine.yaml --run-dir run")
+    for options, message in {
+        "--run-dir run": "holds no repetition",
+        "--run-dir code": "holds no repetition",
+        "--set jobs.first.config.address=a": "only the places of inputs",
+        "--set inputs.txt=a": "unknown input",
+        "--reuse third": "unknown complete job",
+        "--reuse first --reuse second": "no job is left",
+    }.items():
+        assert message in mill(f"repeat run {options}", 1).output
+    [path] = Path("run/code").glob("sources-*.zip")
+    with zipfile.ZipFile(path, "w") as archive:
+        for name in read_record("run").software[0].modules:
+            archive.writestr(name, "edited")
+    assert "another content" in mill("repeat run", 1).output
+    for text, message in {"{": "damaged", "[]": "damaged", '{"format": 2}': "a later tokenmill"}.items():
+        Path("run/run_record.json").write_text(text)
+        assert message in mill("record run", 1).output
+
+
+def test_only_a_driver_writes_the_record_of_an_earlier_run():
+    mill("run mine.yaml --run-dir run")
+    Path("run/run_record.json").unlink()
+    before = read_files("run")
+    for line in (
+        "record run",
+        "status run",
+        "plan mine.yaml --run-dir run",
+        "resume run --dry-run",
+        "repeat run",
+    ):
+        mill(line)
+    assert read_files("run") == before
+    mill("resume run")
+    assert json.loads(Path("run/run_record.json").read_text())["choices"] is None
+    mill("run mine.yaml --run-dir run")
+    assert read_record("run").choices.edition == 3
+
+
+@pytest.mark.slow
+def test_a_training_with_a_deleted_layer_gives_the_same_weights(package):
+    examples = Path(__file__).parents[1] / "examples"
+    for name in ("layers.py", "training.py"):
+        shutil.copy(next(examples.glob(f"own_ideas/**/{name}")), package)
+    recipe = (examples / "own_ideas.yaml").read_text().partition("  evaluate:")[0]
+    Path("mine.yaml").write_text(recipe.replace("own_ideas.", "lost_idea.").replace("steps: 12", "steps: 5"))
+    rng = random.Random(0)
+    rows = [{"text": "".join(rng.choices("abcdefgh  ", k=500))} for _ in range(200)]
+    Path("texts.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    mill("run mine.yaml --run-dir run --set inputs.documents=texts.jsonl")
+    shutil.copytree("run", "elsewhere/run")
+    for folder in ("run", "code"):
+        shutil.rmtree(folder)
+    Path("texts.jsonl").rename("elsewhere/texts.jsonl")
+    mill("repeat elsewhere/run --run-dir alone")
+    mill("repeat elsewhere/run --run-dir whole --set inputs.documents=elsewhere/texts.jsonl")
+    first, alone, whole = (
+        [path.read_bytes() for path in sorted(Path(run).glob("latest/train/checkpoint/**/*.safetensors"))]
+        for run in ("elsewhere/run", "alone", "whole")
+    )
+    assert first
+    assert first == alone == whole
