@@ -5,6 +5,7 @@ import json
 import os
 import random
 import shutil
+import subprocess
 import sys
 import zipfile
 from pathlib import Path
@@ -61,7 +62,7 @@ def read_files(folder):
 
 
 def read_result(run):
-    return Path(run, "latest/second/text/a.txt").read_text()
+    return next(Path(run).glob("latest/second/text/a.*")).read_text()
 
 
 @pytest.fixture(autouse=True)
@@ -215,6 +216,11 @@ def test_only_a_driver_writes_the_record_of_an_earlier_run():
     assert read_record("run").choices.edition == 3
 
 
+def in_new_process(line):
+    command = [sys.executable, "-m", "tokenmill.cli", *line.split(), "--executor=local", "--json"]
+    return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+
+
 @pytest.mark.slow
 def test_a_training_with_a_deleted_layer_gives_the_same_weights(package):
     examples = Path(__file__).parents[1] / "examples"
@@ -225,13 +231,14 @@ def test_a_training_with_a_deleted_layer_gives_the_same_weights(package):
     rng = random.Random(0)
     rows = [{"text": "".join(rng.choices("abcdefgh  ", k=500))} for _ in range(200)]
     Path("texts.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    mill("run mine.yaml --run-dir run --set inputs.documents=texts.jsonl")
+    in_new_process("run mine.yaml --run-dir run --set inputs.documents=texts.jsonl")
     shutil.copytree("run", "elsewhere/run")
     for folder in ("run", "code"):
         shutil.rmtree(folder)
     Path("texts.jsonl").rename("elsewhere/texts.jsonl")
-    mill("repeat elsewhere/run --run-dir alone")
-    mill("repeat elsewhere/run --run-dir whole --set inputs.documents=elsewhere/texts.jsonl")
+    shown = in_new_process("repeat elsewhere/run --run-dir alone")
+    assert {port["name"]: port["different"] for port in shown["results"]}["train.checkpoint"] == []
+    in_new_process("repeat elsewhere/run --run-dir whole --set inputs.documents=elsewhere/texts.jsonl")
     first, alone, whole = (
         [path.read_bytes() for path in sorted(Path(run).glob("latest/train/checkpoint/**/*.safetensors"))]
         for run in ("elsewhere/run", "alone", "whole")

@@ -14,7 +14,7 @@ from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.inputs.finder import HOME, use_input_home
 from tokenmill.executors.planning.workload import workload_of
 from tokenmill.executors.record.stored import read_record
-from tokenmill.recipes import upgrades
+from tokenmill.recipes import loading, upgrades
 from tokenmill.recipes.editions import EDITION, file_of_edition
 
 NO_MODEL = "jobs.extract.config.blocks=[{kind: url, list_path: 'input:lists'}]"
@@ -65,7 +65,7 @@ def test_a_written_value_is_not_taken_for_a_new_default(command):
 def test_an_override_may_name_what_only_the_earlier_edition_has(command, monkeypatch):
     earlier = file_of_edition(recipes.find_recipe("web"), 1)
     Path("new.yaml").write_text(Path(earlier).read_text().replace("  statistics:", "  renamed:"))
-    for module in (upgrades, editions):
+    for module in (loading, upgrades, editions):
         monkeypatch.setattr(module, "file_of_edition", lambda url, edition: earlier if edition == 1 else url)
     command.append("jobs.statistics.resources.cpus=1")
     begun = begin("web", command)

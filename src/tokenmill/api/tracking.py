@@ -16,6 +16,7 @@ from tokenmill.values import build
 __all__: list[str] = []
 
 _TRACKED_ENTRIES = ("tokenmill.training.", "tokenmill.alignment.", "tokenmill.evaluation.")
+"""By name and not by role: no role promises that its entry writes to a tracker."""
 
 
 def with_tracking(

@@ -1,5 +1,6 @@
-"""Loading of recipes and sites from YAML. ``PASSES`` lists everything that rewrites a recipe on its way."""
+"""Loading of recipes and sites from YAML. ``PASSES`` lists the rewrites of a draft, in their order."""
 
+import contextlib
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -7,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill import config
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.inputs.finder import is_bare_name
 from tokenmill.executors.inputs.task_limit import with_task_limits
 from tokenmill.executors.job import Recipe
@@ -21,7 +22,7 @@ from tokenmill.recipes.building import build_job, build_recipe
 from tokenmill.recipes.continued import drop_unused_tokenizing, move_partial_models
 from tokenmill.recipes.custom_layers import complete_custom_layers, share_allowed_code
 from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.recipes.editions import write_new_defaults
+from tokenmill.recipes.editions import file_of_edition, write_new_defaults
 from tokenmill.recipes.external_models import (
     import_encoders,
     import_external_models,
@@ -210,6 +211,22 @@ def recipe_of_values(
     if need_inputs:
         warn_of_uncleaned_inputs(recipe)
     return recipe
+
+
+def load_edition(url: str, overrides: Sequence[str], edition: int, *, need_inputs: bool = True) -> Recipe:
+    """Return a recipe with the file and the defaults of an edition."""
+    values = config.load_yaml(file_of_edition(url, edition))
+    return recipe_of_values(values, overrides, need_inputs=need_inputs, edition=edition)
+
+
+def select_understood(url: str, overrides: Sequence[config.Override], edition: int) -> list[config.Override]:
+    """Return those overrides that an edition of a recipe accepts."""
+    known: list[config.Override] = []
+    for override in overrides:
+        with contextlib.suppress(ConfigError, InputError):
+            load_edition(url, [*known, override], edition, need_inputs=False)
+            known.append(override)
+    return known
 
 
 def _finish(draft: RecipeDraft) -> Recipe:

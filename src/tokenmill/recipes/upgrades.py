@@ -18,7 +18,7 @@ from tokenmill.executors.record.fields import RunChoices
 from tokenmill.executors.record.stored import read_record
 from tokenmill.recipes import begun
 from tokenmill.recipes.editions import EDITION, file_of_edition
-from tokenmill.recipes.loading import find_recipe, recipe_of_values
+from tokenmill.recipes.loading import find_recipe, load_edition, select_understood
 from tokenmill.recipes.robots import FOUND_INPUT
 
 __all__ = ["load_for_run"]
@@ -56,22 +56,6 @@ def load_for_run(path: str, overrides: Sequence[str], run_dir: str) -> tuple[Rec
         recipe.name,
     )
     return recipe, file_of_edition(url, choices.edition)
-
-
-def load_edition(url: str, overrides: Sequence[str], edition: int, *, need_inputs: bool = True) -> Recipe:
-    """Return a recipe with the file and the defaults of an edition."""
-    values = config.load_yaml(file_of_edition(url, edition))
-    return recipe_of_values(values, overrides, need_inputs=need_inputs, edition=edition)
-
-
-def select_understood(url: str, overrides: Sequence[config.Override], edition: int) -> list[config.Override]:
-    """Return those overrides that an edition of a recipe accepts."""
-    known: list[config.Override] = []
-    for override in overrides:
-        with contextlib.suppress(ConfigError, InputError):
-            load_edition(url, [*known, override], edition, need_inputs=False)
-            known.append(override)
-    return known
 
 
 def _load_with_choices(

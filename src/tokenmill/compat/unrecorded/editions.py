@@ -17,7 +17,7 @@ from tokenmill.executors.record.fields import RunChoices
 from tokenmill.executors.record.files import is_job
 from tokenmill.recipes import begun
 from tokenmill.recipes.editions import file_of_edition, has_new_defaults
-from tokenmill.recipes.upgrades import load_edition, select_understood
+from tokenmill.recipes.loading import load_edition, select_understood
 
 __all__: list[str] = []
 
@@ -35,6 +35,22 @@ class _Candidate:
     num_begun: int
 
 
+@contextlib.contextmanager
+def _without_warnings() -> Iterator[None]:
+    """Drop the warnings of candidates; the chosen one is loaded again."""
+
+    def drop(record: logging.LogRecord) -> bool:
+        return False
+
+    log = logging.getLogger("tokenmill.driver")
+    log.addFilter(drop)
+    try:
+        yield
+    finally:
+        log.removeFilter(drop)
+
+
+@_without_warnings()
 def guess_choices(
     url: str, overrides: Sequence[Override], run_url: str, earlier_jobs: Collection[str]
 ) -> tuple[RunChoices, bool]:
@@ -43,23 +59,22 @@ def guess_choices(
     They are not if another edition fits ``earlier_jobs`` as well, as for a command with other inputs. To
     record them then would keep the run's first command from finding its results again.
     """
-    with _without_warnings():
-        last = _try_edition(url, overrides, run_url, _LAST_EDITION)
-        has_other_files = file_of_edition(url, 1) != url
-        if last is None and not has_other_files:
-            return RunChoices(), False  # loading it reports the error
-        if last and last.folders.issubset(earlier_jobs):
-            return last.choices, True
-        if last and not has_other_files and not last.has_new_defaults:
-            return last.choices, True
-        candidates = [last] if last else []
-        for edition in reversed(range(1, _LAST_EDITION)):
-            found = _try_edition(url, overrides, run_url, edition)
-            if found is None:
-                if last and last.num_begun < len(last.folders) and _is_of(edition, url, overrides, run_url):
-                    return RunChoices(edition=edition), False  # loading it names the settings that it lacks
-            elif last or found.num_begun == len(found.folders):  # some jobs are the same in every edition
-                candidates.append(found)
+    last = _try_edition(url, overrides, run_url, _LAST_EDITION)
+    has_other_files = file_of_edition(url, 1) != url
+    if last is None and not has_other_files:
+        return RunChoices(), False  # loading it reports the error
+    if last and last.folders.issubset(earlier_jobs):
+        return last.choices, True
+    if last and not has_other_files and not last.has_new_defaults:
+        return last.choices, True
+    candidates = [last] if last else []
+    for edition in reversed(range(1, _LAST_EDITION)):
+        found = _try_edition(url, overrides, run_url, edition)
+        if found is None:
+            if last and last.num_begun < len(last.folders) and _is_of(edition, url, overrides, run_url):
+                return RunChoices(edition=edition), False  # loading it names the settings that it lacks
+        elif last or found.num_begun == len(found.folders):  # some jobs are the same in every edition
+            candidates.append(found)
     if not candidates:
         return RunChoices(), False
     best = max(candidates, key=lambda each: each.num_begun)
@@ -97,18 +112,3 @@ def _is_of(edition: int, url: str, overrides: Sequence[Override], run_url: str) 
     earlier = _try_edition(url, known, run_url, edition)
     last = _try_edition(url, known, run_url, _LAST_EDITION)
     return earlier is not None and last is not None and earlier.num_begun > last.num_begun
-
-
-@contextlib.contextmanager
-def _without_warnings() -> Iterator[None]:
-    """Drop the warnings of candidates; the chosen one is loaded again."""
-
-    def drop(record: logging.LogRecord) -> bool:
-        return False
-
-    log = logging.getLogger("tokenmill.driver")
-    log.addFilter(drop)
-    try:
-        yield
-    finally:
-        log.removeFilter(drop)

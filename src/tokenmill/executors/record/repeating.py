@@ -3,6 +3,7 @@
 import contextlib
 import importlib
 import logging
+import os
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,9 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tokenmill import storage
-from tokenmill.environment import use_variable
+from tokenmill.environment import use_variable, variable
 from tokenmill.errors import ConfigError, IdentityError
-from tokenmill.executors import worker
 from tokenmill.executors.changes import describe_changes, read_modules
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.job import Job
@@ -23,6 +23,7 @@ from tokenmill.executors.run_state import folders_of
 
 __all__: list[str] = []
 
+_SOURCES = "code/sources"
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -96,15 +97,29 @@ def use_stored_modules(run_url: str, software: RunSoftware, new_url: str) -> Ite
     with contextlib.ExitStack() as stack:
         if software.archive:
             if new_url and storage.is_local(new_url) and ":" not in new_url:  # PYTHONPATH has no escape
-                folder = storage.local_path(new_url) / "code" / "sources"
+                folder = storage.local_path(new_url) / _SOURCES
             else:
                 folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             restore_modules(run_url, software, folder)
-            sys.path.insert(0, str(folder))
-            stack.callback(sys.path.remove, str(folder))
-            stack.enter_context(use_variable("PYTHONPATH", worker.python_path(str(folder))))
-            importlib.invalidate_caches()
+            stack.enter_context(_first_on_path(str(folder)))
         yield
+
+
+def use_repeated_modules(run_url: str) -> contextlib.AbstractContextManager[None]:
+    """Put the modules that a repetition has unpacked first on the path again; other runs have none."""
+    url = storage.join(storage.absolute(run_url), _SOURCES)
+    return _first_on_path(url) if os.path.isdir(url) else contextlib.nullcontext()
+
+
+@contextlib.contextmanager
+def _first_on_path(folder: str) -> Iterator[None]:
+    sys.path.insert(0, folder)
+    importlib.invalidate_caches()
+    try:
+        with use_variable("PYTHONPATH", ":".join(filter(None, [folder, variable("PYTHONPATH")]))):
+            yield
+    finally:
+        sys.path.remove(folder)
 
 
 def refuse_hidden_modules(software: RunSoftware, jobs: Sequence[Job], site_folders: Sequence[str]) -> None:

@@ -24,7 +24,7 @@ _JOB_FIELDS = {
     "tokenmill.evaluation.follow.run": "folder",
     "tokenmill.alignment.reinforcement.rollouts.run": "trainer",
 }
-"""Entries that run beside another job -> the field of their config that names it."""
+"""Entries that run beside another job -> the field of their config that names it; no role has one."""
 
 
 class MergedMembers:
