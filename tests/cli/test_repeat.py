@@ -154,14 +154,17 @@ def test_a_private_module_stays_private(package, tmp_path):
     (package / "entry.py").chmod(0o600)
     mill("run mine.yaml --run-dir run")
     mill("repeat run")
-    copies = [*Path().glob("run*/code/sources-*.zip"), Path("run-repeat/code/sources/lost_idea/entry.py")]
+    copies = [
+        *Path().glob("run*/sources/sources-*.zip"),
+        Path("run-repeat/sources/unpacked/lost_idea/entry.py"),
+    ]
     assert [path.stat().st_mode & 0o777 for path in copies] == [0o600] * 3
     Path("mine.yaml").write_text(RECIPE.partition("  second")[0])
     remote = f"memory://{tmp_path.name}/run"
     mill(f"run mine.yaml --run-dir {remote}")
     [software] = read_record(remote).software
     assert list(software.not_stored) == ["lost_idea"]
-    assert not storage.list_names(f"{remote}/code")
+    assert not storage.list_names(f"{remote}/sources")
 
 
 def test_nothing_of_another_account_is_imported_without_consent(monkeypatch):
@@ -187,7 +190,7 @@ def test_refusals():
         "--reuse first --reuse second": "no job is left",
     }.items():
         assert message in mill(f"repeat run {options}", 1).output
-    [path] = Path("run/code").glob("sources-*.zip")
+    [path] = Path("run/sources").glob("sources-*.zip")
     with zipfile.ZipFile(path, "w") as archive:
         for name in read_record("run").software[0].modules:
             archive.writestr(name, "edited")

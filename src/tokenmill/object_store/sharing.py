@@ -21,7 +21,7 @@ _MARK = ".shared-with-group"
 _FOLDER_BITS = stat.S_IRWXG | stat.S_ISGID
 _NAMES_CODE = re.compile(
     rf"/({re.escape(RUN_JSON)}|{re.escape(RECORD_JSON)}|{re.escape(JOB_YAML)}|"
-    r"(placement|telling|command)\.json|(code|code/site|container)/[^/]+)$"
+    r"(placement|telling|command)\.json|(code|code/site|container|sources)/[^/]+)$"
 )
 
 

@@ -40,7 +40,7 @@ _RECORDS = (
     "jobs",
     RECORD_JSON,
 )
-_INNER_RECORDS = ("code/*", "code/site/*", "code/sources/**/*", "container/*", f"jobs/*/{JOB_YAML}")
+_INNER_RECORDS = ("code/*", "code/site/*", "sources", "sources/**/*", "container/*", f"jobs/*/{JOB_YAML}")
 _CODE_KEYS = ("entry", "kind", "function", "factory", "tools", "allow_modules")
 _DOTTED_NAME = re.compile(r"(?!tokenmill\.)\w+([.:]\w+)+")
 _MAX_SHOWN = 3
@@ -160,7 +160,7 @@ def _list_uses(run: Path) -> dict[str, list[str]]:
         "custom code": [name for name in names if _DOTTED_NAME.fullmatch(name)],
         "commands": [" ".join(dict.fromkeys(map(_without_secrets, _select(jobs, "command"))))],
         "frozen code": [str(run / "code" / name) for name in snapshots],
-        "stored modules": [str(run / "code" / name) for name in archives if name],
+        "stored modules": [str(run / "sources" / name) for name in archives if name],
         "executor": _select(placement, "executor"),
         "site, with its setup, programs, secrets and notifications": _select(placement, "site"),
         "secrets": [text for keys, text in record if keys[:2] == ("recipe", "secrets")],

@@ -38,7 +38,7 @@ from tokenmill.executors.frozen.snapshot import (
 )
 from tokenmill.executors.graph import Node
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.record.files import has_manifest
+from tokenmill.executors.record.files import has_manifest, is_run
 from tokenmill.executors.record.software import record_software
 
 __all__ = ["prepare_code", "restart_frozen", "resume_command", "with_source_checks"]
@@ -76,7 +76,8 @@ def prepare_code(run_url: str, nodes: Mapping[str, Node], executor: Executor, *,
             record_modules(node.folder, digests)
         if not is_successor:
             warn_of_changed_modules(name, nodes, digests)
-    if is_todays_code and not all(has_manifest(node.folder.url) for node in nodes.values()):
+    has_work = not all(has_manifest(node.folder.url) for node in nodes.values())
+    if is_todays_code and has_work and is_run(run_url):
         record_software(run_url, jobs, modules, executor.name, frozen.snapshot if frozen else "")
 
 

@@ -1,7 +1,7 @@
 """The record of a run: how it began, and with which software it has worked.
 
     command + RunChoices ──▶ passes ──▶ jobs ──▶ driver ──▶ <run>/run_record.json
-                                                       └──▶ <run>/code/sources-DIGEST.zip
+                                                       └──▶ <run>/sources/sources-DIGEST.zip
 
 ``fields`` defines the record, ``stored`` reads and writes it, and ``software`` adds versions and the user's
 modules. ``repeating`` takes them into a new run, and ``files`` recognises runs and jobs.

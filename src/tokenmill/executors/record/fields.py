@@ -49,7 +49,7 @@ class RunSoftware:
     snapshot: str = ""
     """Name of the frozen code, if the executor freezes it."""
     archive: str = ""
-    """Name of the archive of ``modules`` in the run's folder ``code``."""
+    """Name of the archive of ``modules`` in the run's folder ``sources``."""
     modules: Mapping[str, str] = field(default_factory=dict)
     """Path below ``PYTHONPATH`` -> digest, for the user's modules and the small files that they name."""
     not_stored: Mapping[str, str] = field(default_factory=dict)

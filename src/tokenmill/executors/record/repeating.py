@@ -23,7 +23,7 @@ from tokenmill.executors.run_state import folders_of
 
 __all__: list[str] = []
 
-_SOURCES = "code/sources"
+_SOURCES = "sources/unpacked"
 _log = logging.getLogger("tokenmill.driver")
 
 

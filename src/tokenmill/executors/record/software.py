@@ -70,8 +70,8 @@ def record_software(
 
 
 def locate_archive(run_url: str, name: str) -> str:
-    """Return the URL of an archive of a run."""
-    return storage.join(run_url, "code", os.path.basename(name))
+    """Return the URL of an archive of a run's modules."""
+    return storage.join(run_url, "sources", os.path.basename(name))
 
 
 def _store_modules(run_url: str, files: Mapping[str, SourceFile]) -> str:
@@ -117,13 +117,13 @@ def _unusable(url: str, reason: str) -> InputError:
         where=url,
         expected="the files that its record lists",
         got=reason,
-        fix="copy the run's folder `code` again, as the account that owns it",
+        fix="copy the run's folder `sources` again, as the account that owns it",
     )
 
 
 def read_task_packages(run_url: str, software: RunSoftware) -> Mapping[str, str]:
     """Return the versions that tasks had: those of a site's container or own Python, or else the driver's."""
-    url = locate_archive(run_url, f"{software.snapshot.removesuffix('.zip')}.task.json")
+    url = storage.join(run_url, "code", f"{software.snapshot.removesuffix('.zip')}.task.json")
     if software.snapshot and storage.exists(url):
         return dict(storage.read_json(url))
     return software.packages
