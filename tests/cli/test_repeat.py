@@ -17,6 +17,7 @@ import tokenmill
 from tokenmill import storage
 from tokenmill.cli import app
 from tokenmill.commit import find_commit
+from tokenmill.executors import attempt
 from tokenmill.executors.control import trust
 from tokenmill.executors.record.stored import read_record
 
@@ -43,6 +44,8 @@ jobs:
 
 
 def forget_modules():
+    """Let the next command import them as a new process would."""
+    attempt._load_entry.cache_clear()
     for name in [name for name in sys.modules if name.startswith("lost_idea")]:
         del sys.modules[name]
 
@@ -115,6 +118,7 @@ def test_a_moved_run_is_repeated_without_its_module_recipe_and_input(executor, p
     assert "first.text" in mill("repeat copy --run-dir whole --set inputs.text=moved.txt").stdout
     assert read_result("copy-repeat") == read_result("whole") == "in++"
     assert read_files("copy") == before
+    mill("resume whole")
 
 
 def test_the_modules_that_made_the_results_precede_later_ones(package):

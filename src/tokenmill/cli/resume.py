@@ -40,6 +40,7 @@ from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.quota.intermediates import with_release
 from tokenmill.executors.record.files import locate_run_file
+from tokenmill.executors.record.repeating import use_repeated_modules
 from tokenmill.executors.run_state import read_run
 
 __all__: list[str] = []
@@ -82,31 +83,32 @@ def resume(
     chosen = load_placement(run_dir, PlacementOptions(**given))
     if not update_code and not dry_run:
         use_frozen_code(run_dir, chosen, "resume")
-    if not dry_run:
-        serve_torchrun_rank(chosen, run_dir)
-    loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], locate_run_file(run_dir))
-    if overrides:
-        run = _change_run(run_dir, overrides, release or _has_released(loaded), update_code)
-        manner = RunMode(dry_run=dry_run, detach=detach, controller=controller)
-        start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
-        return
-    executor = make_executor(chosen, run_dir, only_look=dry_run)
-    if dry_run:
-        show_plan(output, releasing(loaded) if release else loaded, run_dir, executor)
-        return
-    if isinstance(executor, FreezesCode):
-        executor.code.keeps_snapshot = not update_code
-    check_kind(controller, executor)
-    loaded = with_secrets(releasing(loaded) if release else loaded, executor)
-    print_commits(loaded, run_dir, output)
-    download_models(loaded, run_dir)
-    detach = detach or controller != "process"
-    if detach:
-        warn_of_unsaved_targets(telling)
-    work = DriverArguments(recipe=loaded, executor=executor, detach=detach, retry_failed=True)
-    drive_run(work, run_dir, chosen, load_notify_options(run_dir, telling), output)
-    if detach:
-        leave_run(run_dir, controller, executor)
+    with use_repeated_modules(run_dir):
+        if not dry_run:
+            serve_torchrun_rank(chosen, run_dir)
+        loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], locate_run_file(run_dir))
+        if overrides:
+            run = _change_run(run_dir, overrides, release or _has_released(loaded), update_code)
+            manner = RunMode(dry_run=dry_run, detach=detach, controller=controller)
+            start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
+            return
+        executor = make_executor(chosen, run_dir, only_look=dry_run)
+        if dry_run:
+            show_plan(output, releasing(loaded) if release else loaded, run_dir, executor)
+            return
+        if isinstance(executor, FreezesCode):
+            executor.code.keeps_snapshot = not update_code
+        check_kind(controller, executor)
+        loaded = with_secrets(releasing(loaded) if release else loaded, executor)
+        print_commits(loaded, run_dir, output)
+        download_models(loaded, run_dir)
+        detach = detach or controller != "process"
+        if detach:
+            warn_of_unsaved_targets(telling)
+        work = DriverArguments(recipe=loaded, executor=executor, detach=detach, retry_failed=True)
+        drive_run(work, run_dir, chosen, load_notify_options(run_dir, telling), output)
+        if detach:
+            leave_run(run_dir, controller, executor)
 
 
 def _change_run(run_dir: str, overrides: Sequence[str], release: bool, update_code: bool) -> RecipeRun:
