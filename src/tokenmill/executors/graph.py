@@ -82,7 +82,9 @@ def _with_earlier_values(
         return job
     has_todays_sizes = _name_folder(job, identity_of(job, input_identities)) in own
     for name, values in own.items():
-        sizes = {key: size for key, size in values.shard_sizes.items() if not getattr(job.sharding, key)}
+        sizes: dict[str, Any] = {
+            key: size for key, size in values.shard_sizes.items() if not getattr(job.sharding, key)
+        }
         cut = job
         if sizes and not has_todays_sizes:
             cut = replace(job, sharding=replace(job.sharding, **sizes), workload=None, sized=())
