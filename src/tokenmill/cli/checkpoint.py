@@ -21,7 +21,7 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import folders_of, recipe_status
 from tokenmill.executors.training_status import TrainingStatus, read_training_statuses
 from tokenmill.html import units
-from tokenmill.object_store.run_names import MANIFEST_JSON
+from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.operations.job_labels import state_label
 
 __all__ = ["checkpoint"]

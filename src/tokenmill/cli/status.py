@@ -16,7 +16,7 @@ from tokenmill.cli.command import Output, command
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import driver_of
-from tokenmill.object_store.run_names import RUN_JSON
+from tokenmill.object_store.names import RUN_JSON
 from tokenmill.operations.controller_status import controller_label, find_controller
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import state_of_run

@@ -23,7 +23,7 @@ from tokenmill.editing.shells import CompletedWord
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.named_files import named_files
 from tokenmill.executors.run_state import read_run
-from tokenmill.object_store.run_names import RUN_JSON
+from tokenmill.object_store.names import RUN_JSON
 from tokenmill.recipes.keys.short import find_model_input, preview_overrides
 
 __all__: list[str] = []

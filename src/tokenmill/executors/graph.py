@@ -16,7 +16,7 @@ from tokenmill.executors.record.files import is_job, is_run, locate_run_file
 from tokenmill.executors.record.stored import read_record
 from tokenmill.executors.run_state import read_run
 from tokenmill.executors.sources import Source
-from tokenmill.object_store.run_names import RECORD_JSON, RUN_JSON
+from tokenmill.object_store.names import RECORD_JSON, RUN_JSON
 
 __all__ = ["Node", "lay_out", "refuse_foreign", "source_of", "write_run"]
 

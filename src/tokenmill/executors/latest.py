@@ -19,7 +19,7 @@ from tokenmill.executors.quota.layout import MAX_ENTRIES, locate_job, subfolder_
 from tokenmill.executors.quota.marks import released_ports
 from tokenmill.executors.quota.removal import Remover
 from tokenmill.executors.record.files import has_manifest, locate_run_file
-from tokenmill.object_store.run_names import MANIFEST_JSON
+from tokenmill.object_store.names import MANIFEST_JSON
 
 __all__ = ["pinned", "refresh_latest", "show_latest"]
 

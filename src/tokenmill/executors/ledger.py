@@ -61,7 +61,7 @@ from tokenmill.executors.quota.removal import Remover, withdraw_progress
 from tokenmill.executors.record.files import has_manifest, is_job
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.sources import Source, digest_of, files_of_parts, files_of_port, recorded_source
-from tokenmill.object_store.run_names import JOB_YAML, MANIFEST_JSON
+from tokenmill.object_store.names import JOB_YAML, MANIFEST_JSON
 
 __all__ = ["FORMAT", "JobFolder", "input_files"]
 

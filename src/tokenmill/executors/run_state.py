@@ -31,7 +31,7 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.sweep import recorded_sweep
 from tokenmill.executors.quota.layout import locate_job
 from tokenmill.executors.record.files import has_manifest, locate_run_file
-from tokenmill.object_store.run_names import RUN_JSON
+from tokenmill.object_store.names import RUN_JSON
 from tokenmill.telemetry import Number
 from tokenmill.values import unknown
 

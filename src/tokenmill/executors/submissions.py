@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, Protocol
 
 from tokenmill import storage
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.object_store.run_names import MANIFEST_JSON
+from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.object_store.sharing import user_name
 
 __all__ = [

@@ -33,7 +33,7 @@ from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
 from tokenmill.models.layers.named import changed_code_warning
 from tokenmill.models.stored import StoredModel, find_model
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.object_store.run_names import RUN_JSON
+from tokenmill.object_store.names import RUN_JSON
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer

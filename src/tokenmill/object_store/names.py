@@ -1,8 +1,14 @@
-"""Descriptions of stored files and uploads, and parsing of S3 URLs."""
+"""Descriptions of stored files and uploads, names of the records of a run, and parsing of S3 URLs."""
 
 from dataclasses import dataclass, field
 
 __all__ = ["FileInfo", "FileRange", "Upload", "bucket_and_key"]
+
+# No other module spells these. They are in this layer because ``sharing`` chooses a file's mode by its name.
+RUN_JSON = "run.json"
+RECORD_JSON = "run_record.json"
+JOB_YAML = "job.yaml"
+MANIFEST_JSON = "manifest.json"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,7 +13,7 @@ import shlex
 import stat
 
 from tokenmill.object_store import lookup
-from tokenmill.object_store.run_names import JOB_YAML, RECORD_JSON, RUN_JSON
+from tokenmill.object_store.names import JOB_YAML, RECORD_JSON, RUN_JSON
 
 __all__ = ["make_folders", "missing_permission", "share", "share_file", "user_name"]
 

@@ -38,7 +38,7 @@ from tokenmill.executors.quota.removal import RECORDED_OUTPUT, Remover
 from tokenmill.executors.record.files import has_manifest, is_job
 from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.sources import Source, digest_of
-from tokenmill.object_store.run_names import MANIFEST_JSON
+from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.operations.idle import refuse_live
 
 __all__ = ["Damage", "Verification", "repair", "verify"]

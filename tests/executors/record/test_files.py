@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 import tokenmill
-from tokenmill.object_store import run_names
+from tokenmill.object_store import names
 
 NAMES = re.compile(
     "|".join(name.replace(".", r"\\?\.") for name in ("run.json", "job.yaml", "manifest.json"))
@@ -23,7 +23,7 @@ def spells_a_name(source: str) -> bool:
 
 def test_only_one_module_spells_the_names() -> None:
     sources = Path(tokenmill.__file__).parent.rglob("*.py")
-    assert [path for path in sources if spells_a_name(path.read_text("utf-8"))] == [Path(run_names.__file__)]
+    assert [path for path in sources if spells_a_name(path.read_text("utf-8"))] == [Path(names.__file__)]
 
 
 def test_a_name_counts_inside_an_f_string_but_not_in_a_docstring() -> None:

@@ -6,7 +6,7 @@ from typing import Literal
 from tokenmill import storage
 from tokenmill.executors.record.fields import EarlierJob, RunRecord, RunSoftware
 from tokenmill.executors.record.files import is_job, locate_run_file
-from tokenmill.object_store.run_names import JOB_YAML
+from tokenmill.object_store.names import JOB_YAML
 
 __all__: list[str] = []
 

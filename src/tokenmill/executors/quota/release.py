@@ -24,7 +24,7 @@ from tokenmill.executors.quota.layout import is_reference, locate_job, resolve
 from tokenmill.executors.quota.marks import FOLDER, mark_url, released_ports
 from tokenmill.executors.quota.removal import RECORDED_OUTPUT, Remover
 from tokenmill.executors.record.files import has_manifest, locate_run_file
-from tokenmill.object_store.run_names import JOB_YAML, MANIFEST_JSON
+from tokenmill.object_store.names import JOB_YAML, MANIFEST_JSON
 
 __all__ = [
     "ReleasedPort",

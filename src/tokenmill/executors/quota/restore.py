@@ -27,7 +27,7 @@ from tokenmill.executors.quota.marks import (
     was_restored,
 )
 from tokenmill.executors.record.files import has_manifest
-from tokenmill.object_store.run_names import MANIFEST_JSON
+from tokenmill.object_store.names import MANIFEST_JSON
 
 __all__ = ["jobs_to_do", "needed_again", "restore_released"]
 

@@ -1,7 +1,7 @@
 """Checks of whether a folder holds a run, a job, or a complete job."""
 
 from tokenmill import storage
-from tokenmill.object_store.run_names import JOB_YAML, MANIFEST_JSON, RUN_JSON
+from tokenmill.object_store.names import JOB_YAML, MANIFEST_JSON, RUN_JSON
 
 __all__: list[str] = []
 

@@ -8,7 +8,7 @@ from tokenmill.errors import ConfigError, StorageError, VersionError
 from tokenmill.executors.record.fields import EDITION, RECORD_FORMAT, RunChoices, RunRecord
 from tokenmill.executors.record.files import is_run
 from tokenmill.installer import upgrade_hint
-from tokenmill.object_store.run_names import RECORD_JSON
+from tokenmill.object_store.names import RECORD_JSON
 from tokenmill.values import build, plain
 
 __all__: list[str] = []

@@ -22,7 +22,7 @@ from tokenmill.executors.record.files import locate_run_file
 from tokenmill.executors.run_state import driver_of, queue_of, read_run
 from tokenmill.executors.submissions import QueueAnswer
 from tokenmill.object_store.confinement import is_inside
-from tokenmill.object_store.run_names import MANIFEST_JSON, RUN_JSON
+from tokenmill.object_store.names import MANIFEST_JSON, RUN_JSON
 from tokenmill.operations.cost import prices_of, total
 from tokenmill.operations.job_labels import shards_done, state_label, state_of_run
 from tokenmill.operations.runs.remaining import RunEta, done_share, estimate_run
