@@ -45,7 +45,7 @@ from tokenmill.inference.endpoint import (
     TextScoreRequest,
 )
 from tokenmill.inference.generation.sampling import SamplingConfig
-from tokenmill.object_store.proxies import find_proxy
+from tokenmill.object_store.network.proxies import find_proxy
 from tokenmill.object_store.web_client import Access, WebClient
 from tokenmill.operations.alerts import webhook
 

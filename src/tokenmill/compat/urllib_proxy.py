@@ -6,7 +6,7 @@ Deprecated: use ``tokenmill.object_store.web_client.WebClient``.
 import contextlib
 from collections.abc import Iterator
 
-from tokenmill.object_store.proxies import proxy_error
+from tokenmill.object_store.network.proxies import proxy_error
 
 __all__ = ["hiding_malformed_proxy"]
 

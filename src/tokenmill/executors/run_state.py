@@ -17,13 +17,7 @@ from typing import Any, Literal
 from tokenmill import storage
 from tokenmill.errors import ConfigError, DivergenceError, InputError
 from tokenmill.executors.activity import Activity, activity_of, resume_hint
-from tokenmill.executors.backends.slurm.queue_view import (
-    QueueView,
-    Submission,
-    controllers_of,
-    submission_of,
-    submissions_of,
-)
+from tokenmill.executors.backends.queues import queue_access
 from tokenmill.executors.documents.stalls import read_stall
 from tokenmill.executors.launch import is_queued
 from tokenmill.executors.leases import is_running, machine_id
@@ -31,6 +25,13 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.sweep import recorded_sweep
 from tokenmill.executors.quota.layout import locate_job
 from tokenmill.executors.record.files import has_manifest, locate_run_file
+from tokenmill.executors.submissions import (
+    QueueAnswer,
+    Submission,
+    controllers_of,
+    submission_of,
+    submissions_of,
+)
 from tokenmill.object_store.names import RUN_JSON
 from tokenmill.telemetry import Number
 from tokenmill.values import unknown
@@ -224,7 +225,7 @@ def is_on_this_machine(driver: Mapping[str, Any]) -> bool:
     return driver["host"] == socket.gethostname() and driver.get("machine") in (None, machine_id())
 
 
-def queue_of(run_url: str) -> QueueView:
+def queue_of(run_url: str) -> QueueAnswer:
     """SLURM's queue for one poll of a run's jobs: at most one ``squeue``, and none if no job needs it."""
 
     def submissions() -> Iterable[Submission]:
@@ -232,7 +233,7 @@ def queue_of(run_url: str) -> QueueView:
         incomplete = [folder for folder in folders if not has_manifest(folder.url)]
         return [*submissions_of(incomplete), *controllers_of(run_url)]
 
-    return QueueView(submissions)
+    return queue_access().view_queue(submissions)
 
 
 def recipe_status(run_url: str) -> list[JobStatus]:
@@ -247,7 +248,7 @@ def recipe_status(run_url: str) -> list[JobStatus]:
     return [job_status(folder, driven=driven, queue=queue) for folder in folders]
 
 
-def job_status(folder: JobFolder, *, driven: bool = True, queue: QueueView | None = None) -> JobStatus:
+def job_status(folder: JobFolder, *, driven: bool = True, queue: QueueAnswer | None = None) -> JobStatus:
     """State of a job.
 
     Args:
@@ -275,7 +276,7 @@ def job_status(folder: JobFolder, *, driven: bool = True, queue: QueueView | Non
     )
 
 
-def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueView | None) -> JobStatus:
+def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueAnswer | None) -> JobStatus:
     launch = next(reversed(folder.launch_order()), "")
     activity = Activity("ended" if launch and not driven else "unknown")  # processes end with their driver
     has_queue = bool(launch) and is_queued(folder, launch)

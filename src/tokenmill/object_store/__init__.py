@@ -1,7 +1,7 @@
 """Files in S3-compatible stores and on web servers: requests are counted, and retried until a deadline.
 
     storage ──> S3Store: s3.py, files.py ──> Client: client.py ──> s3fs's client ──> the server
-           └──> WebStore: web.py, HubStore: hub.py ──> WebClient: web_client.py ──> transport.py
+           └──> WebStore: web.py, HubStore: hub.py ──> WebClient: web_client.py ──> network/ ──> the server
 
 ``ranges`` makes a seekable file of any of them, and ``versions`` notices one that has changed. ``repeats``
 makes many small ranged GETs on S3 cheap. ``retries`` has the pauses between tries, for all of tokenmill.

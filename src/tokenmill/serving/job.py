@@ -17,7 +17,7 @@ from tokenmill.errors import EndpointError
 from tokenmill.executors.backends.gpus import were_gpus_given
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.object_store.transport import probe_status
+from tokenmill.object_store.network.transport import probe_status
 
 __all__ = ["ADDRESS_NAME", "ServeConfig", "is_healthy", "run"]
 

@@ -14,7 +14,7 @@ from typing import BinaryIO
 from tokenmill import system
 from tokenmill.errors import EndpointError
 from tokenmill.executors.secrets import Redactor
-from tokenmill.object_store.transport import probe_status
+from tokenmill.object_store.network.transport import probe_status
 
 __all__ = ["ServerConfig"]
 
