@@ -1,6 +1,7 @@
 """YAML values, overrides and their building into dataclasses."""
 
 import dataclasses
+import json
 import sys
 import textwrap
 from collections.abc import Mapping
@@ -12,6 +13,7 @@ import pytest
 from tokenmill import config
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.executors.job import Job, Recipe, Task
+from tokenmill.values import find_differences
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -349,3 +351,13 @@ def test_a_recipe_is_read_however_an_editor_saved_it(tmp_path, encoding):
     path = tmp_path / "recipe.yaml"
     path.write_bytes("name: café\r\njobs: {}\r\n".encode(encoding))
     assert config.load_yaml(str(path)).mapping == {"name": "café", "jobs": {}}
+
+
+def test_a_config_does_not_differ_from_its_stored_copy() -> None:
+    given = {"steps": {2: (1, 2), 10: float("nan")}, "stages": [{2: "a", 10: "b"}], "seed": 1}
+    stored = json.loads(json.dumps(given))
+    assert find_differences(given, stored) == {}
+    assert find_differences(given, stored | {"seed": True, "lora": None}, missing="nothing") == {
+        "seed": (1, True),
+        "lora": ("nothing", None),
+    }

@@ -10,6 +10,8 @@ from typer.testing import CliRunner, Result
 from tokenmill import recipes
 from tokenmill.cli import app
 from tokenmill.data.pipeline import BlockConfig
+from tokenmill.editing.keys import list_keys
+from tokenmill.editing.schema_builder import SchemaBuilder
 
 
 def invoke(*words: str) -> Result:
@@ -135,6 +137,20 @@ def test_a_misspelt_recipe_job_or_key_is_answered_with_the_right_one() -> None:
     assert "budget" not in invoke("own-model", "trian").stderr
     assert "did you mean 'train'" in invoke("own-model", "trian").stderr
     assert "did you mean 'train.schedule'" in invoke("own-model", "train.shedule").stderr
+
+
+@pytest.mark.parametrize(
+    "block", [{"kind": "pii"}, {"kind": "extract", "extractor": "fast"}, {"kind": "extract"}]
+)
+def test_the_version_that_is_shown_is_that_of_a_new_run(block: dict[str, str]) -> None:
+    override = f"jobs.clean.config.blocks=[{json.dumps(block)}]"
+    jobs = {job.name: job for job in recipes.load_recipe("own-model", [override], need_inputs=False).jobs}
+    version = str(jobs["clean"].config["blocks"][0].get("version", 1))
+    builder = SchemaBuilder(has_references=False)
+    [cls] = [each for each in typing.get_args(BlockConfig) if each.kind == block["kind"]]
+    keys = list_keys({**builder.build(cls), "definitions": builder.definitions}, block)
+    assert [key.default for key in keys if key.name == "version"] == [version]
+    assert keys_of(block["kind"])["version"]["default"] == "2"
 
 
 OWN_CODE = """

@@ -3,7 +3,7 @@
 import contextlib
 import itertools
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from tokenmill import config, storage
@@ -13,6 +13,7 @@ from tokenmill.executors.job import Recipe
 from tokenmill.executors.planning.estimate import continuation_of
 from tokenmill.executors.record.files import is_job, is_run
 from tokenmill.executors.run_state import read_run
+from tokenmill.values import find_differences
 
 __all__: list[str] = []
 
@@ -30,11 +31,13 @@ def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
     for name, node in lay_out(recipe, storage.absolute(run_dir)).items():
         if name not in before:
             continue
-        changes = dict(_changes(before[name]["config"], node.job.config))
-        changes |= _changes(before[name]["inputs"], node.job.inputs, "inputs")
-        changes |= _changes({"sample": {}} | before[name]["sharding"], vars(node.job.sharding), "sharding")
+        changes = find_differences(before[name]["config"], node.job.config)
+        changes |= find_differences(before[name]["inputs"], node.job.inputs, "inputs")
+        changes |= find_differences(
+            {"sample": {}} | before[name]["sharding"], vars(node.job.sharding), "sharding"
+        )
         if node.job.layout == "gang":
-            changes |= _changes(
+            changes |= find_differences(
                 before[name]["resources"]["tasks"], node.job.resources.tasks, "resources.tasks"
             )
         if changes:
@@ -106,12 +109,3 @@ def _continued_step(node: Node) -> int:
         find = continuation_of(config.load_entry(node.job.entry)[0])
         return find(node.job, node.folder.url, node.sources) if find else 0
     return 0
-
-
-def _changes(old: Any, new: Any, key: str = "") -> Iterator[tuple[str, tuple[Any, Any]]]:
-    """Dotted key, old value and new value of every difference."""
-    if isinstance(old, Mapping) and isinstance(new, Mapping):
-        for name in dict.fromkeys([*old, *new]):
-            yield from _changes(old.get(name), new.get(name), f"{key}.{name}" if key else name)
-    elif storage.dump_json(old) != storage.dump_json(new):
-        yield key, (old, new)

@@ -18,7 +18,7 @@ from tokenmill.config import load_entry, nearest
 from tokenmill.custom import import_custom
 from tokenmill.data.filters.custom import find_class
 from tokenmill.editing.docstrings import read_declarations, summarize
-from tokenmill.editing.keys import DescribedKey
+from tokenmill.editing.keys import DescribedKey, format_default
 from tokenmill.editing.lookup import (
     SECTIONS,
     KeyListing,
@@ -27,12 +27,14 @@ from tokenmill.editing.lookup import (
     look_up_part,
     look_up_recipe,
 )
+from tokenmill.editing.schema_builder import SchemaBuilder
 from tokenmill.errors import ConfigError
 from tokenmill.executors.named_files import is_path
 from tokenmill.executors.ports import ports_of
 from tokenmill.operations.tables import print_table
+from tokenmill.recipes.keys.schema import Schema
+from tokenmill.recipes.keys.walking import walk_keys
 from tokenmill.training.optimization.class_options import SCHEDULED, is_optimizer, options_of
-from tokenmill.values import added, changed
 
 __all__: list[str] = []
 
@@ -184,28 +186,32 @@ def _summary(cls: Any) -> str:
     return "" if is_optimizer(cls) and not cls.__doc__ else summarize(cls)
 
 
-def _fields(cls: type[Any], prefix: str = "") -> typing.Iterator[dict[str, str]]:
-    """Name, type, default and docstring of each field, from the source; nested dataclasses are flattened."""
-    hints = typing.get_type_hints(cls)
-    for name, (statement, meaning) in read_declarations(cls).items():
-        if (name == _KIND and not prefix) or typing.get_origin(hints[name]) is typing.ClassVar:
-            continue
-        if dataclasses.is_dataclass(inner := hints[name]) and isinstance(inner, type):
-            yield from _fields(inner, f"{prefix}{name}.")
-            continue
-        yield {
-            "name": f"{prefix}{name}",
-            "type": ast.unparse(statement.annotation),
-            "default": _default(statement.value),
-            "meaning": meaning,
-        }
+class _DeclarationBuilder(SchemaBuilder):
+    """Builds the schema of one class and those nested in it, with types and docstrings as in the source."""
+
+    def build(self, hint: Any) -> Schema:
+        """Return the schema of a dataclass; a union or a list is shown by its type, and not entered."""
+        return super().build(hint) if dataclasses.is_dataclass(hint) else {}
+
+    def _describe_field(self, cls: type[Any], item: dataclasses.Field[Any]) -> Schema:
+        statement, meaning = read_declarations(cls)[item.name]
+        declared = {"x-python-type": ast.unparse(statement.annotation), "description": meaning}
+        return super()._describe_field(cls, item) | declared
 
 
-def _default(value: ast.expr | None) -> str:
-    """Source text of a default, without the markers ``added`` and ``changed``."""
-    if isinstance(value, ast.Call) and ast.unparse(value.func) in (added.__name__, changed.__name__):
-        [value] = value.args
-    return ast.unparse(value) if value else ""
+def _fields(cls: type[Any]) -> typing.Iterator[dict[str, str]]:
+    """Yield the name, type, default and docstring of each field; nested dataclasses are flattened."""
+    builder = _DeclarationBuilder(has_references=False)
+    for key in walk_keys(builder.build(cls), builder.definitions):
+        if key.is_innermost and key.path not in ((), (_KIND,)):
+            yield {
+                "name": ".".join(key.path),
+                "type": key.schema["x-python-type"],
+                "default": repr(key.schema["default"])
+                if "default" in key.schema
+                else format_default(key.schema),
+                "meaning": key.schema["description"],
+            }
 
 
 def _print(title: str, options: list[dict[str, str]]) -> None:

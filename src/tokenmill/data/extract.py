@@ -31,8 +31,8 @@ class ExtractConfig:
     its speed; resiliparse: keeps more; article: finds the one element that holds the article; best: what
     trafilatura, resiliparse and article agree on."""
     version: Literal[1, 2] = added(1)
-    """Of the weights and rules of fast. 2, which a recipe sets unless it names one, knows every type of page;
-    1 knows articles, and is that of jobs which an earlier release began."""
+    """Of the weights and rules of fast. 2 knows every type of page. 1 knows articles; it is that of jobs
+    which an earlier release began, and the default of this class outside a recipe."""
     favour_precision: bool = True
     """Prefer losing text to keeping boilerplate (trafilatura)."""
     tables: bool = True

@@ -10,6 +10,7 @@ from typing import Any
 __all__: list[str] = []
 
 
+@functools.cache
 def read_declarations(cls: type[Any]) -> dict[str, tuple[ast.AnnAssign, str]]:
     """Return the statement that last declares each field, also an inherited one, and its docstring."""
     found: dict[str, tuple[ast.AnnAssign, str]] = {}

@@ -10,10 +10,11 @@ from tokenmill import config, recipes
 from tokenmill.data.filters.custom import find_class
 from tokenmill.editing.keys import DescribedKey, list_keys, list_recipe_keys
 from tokenmill.editing.schema_builder import SchemaBuilder
-from tokenmill.editing.schemas import Schema, build_case, load_schema, read_cases, refer_to
+from tokenmill.editing.schemas import load_schema
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import RecipeDraft, is_shipped
 from tokenmill.recipes.editions import write_new_defaults
+from tokenmill.recipes.keys.schema import Schema, build_case, read_cases, refer_to
 
 __all__: list[str] = []
 

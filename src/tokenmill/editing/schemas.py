@@ -3,13 +3,11 @@
 import json
 import re
 from pathlib import Path
-from typing import Any
 
+from tokenmill.recipes.keys.schema import Schema
 from tokenmill.values import unknown
 
 __all__ = ["load_schema"]
-
-Schema = dict[str, Any]
 
 SCHEMAS = ("recipe", "site")
 _SCHEMA_LINE = re.compile(r"^# *yaml-language-server *:[^\r\n]*\r?\n?", re.MULTILINE)
@@ -50,28 +48,3 @@ def with_schema_line(text: str, name: str) -> str:
 def without_schema_line(text: str) -> str:
     """Return a YAML text without the comments that are meant for the language server."""
     return _SCHEMA_LINE.sub("", text)
-
-
-def refer_to(name: str) -> Schema:
-    """Return the schema that stands for a definition."""
-    return {"$ref": f"#/definitions/{name}"}
-
-
-def referred_name(schema: Schema) -> str:
-    """Return the name of the definition that a schema stands for; empty if it stands for none."""
-    return str(schema.get("$ref", "")).rpartition("/")[2]
-
-
-def build_case(key: str, names: list[str], then: Schema) -> Schema:
-    """Return the item of ``allOf`` that applies a schema to mappings whose ``key`` is one of the names."""
-    return {"if": {"type": "object", "required": [key], "properties": {key: {"enum": names}}}, "then": then}
-
-
-def read_cases(schema: Schema) -> dict[tuple[str, str], Schema]:
-    """Return the schemas that were given to ``build_case``, by key and name."""
-    return {
-        (key, name): case["then"]
-        for case in schema.get("allOf", ())
-        for key, condition in case["if"]["properties"].items()
-        for name in condition["enum"]
-    }

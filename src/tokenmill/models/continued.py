@@ -15,7 +15,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.models.parameter_shapes import block_pieces, end_pieces
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.values import build, plain
+from tokenmill.values import build, find_differences, plain
 
 __all__ = [
     "REQUIRED_SIZES",
@@ -140,18 +140,16 @@ def _merge(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any
 
 def describe_changes(start: TransformerConfig, model: TransformerConfig) -> str:
     """Return a sentence with every option in which a model differs from its checkpoint's, or nothing."""
-    changes = ", ".join(_differences(start, model, ""))
+    changes = ", ".join(_list_changes(start, model))
     return f"the model differs from its checkpoint's, as the config asks: {changes}" if changes else ""
 
 
-def _differences(before: Any, after: Any, prefix: str) -> Iterator[str]:
-    for item in dataclasses.fields(before):
-        old = getattr(before, item.name)
-        new = getattr(after, item.name)
-        if dataclasses.is_dataclass(old) and dataclasses.is_dataclass(new):
-            yield from _differences(old, new, f"{prefix}{item.name}.")
-        elif old != new:
-            yield f"{prefix}{item.name} {plain(old)} -> {plain(new)}"
+def _list_changes(start: TransformerConfig, model: TransformerConfig) -> list[str]:
+    return [
+        f"{key} {plain(old)} -> {plain(new)}"
+        for key, (old, new) in find_differences(start, model).items()
+        if old != new  # 1 and 1.0 are stored differently, but give the same model
+    ]
 
 
 def check_tensors(

@@ -10,6 +10,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.references import resolve_job_references
 from tokenmill.recipes.samplers import SAMPLER_JOB
+from tokenmill.values import flatten
 
 __all__ = [
     "RECIPE_KEYS",
@@ -107,7 +108,8 @@ def refuse_unused_minutes(draft: RecipeDraft) -> RecipeDraft:
 def find_job_overrides(draft: RecipeDraft, job: str) -> Iterator[tuple[config.Path, Override]]:
     """Yield the keys below a job that overrides set, each with its override."""
     for override in draft.overrides:
-        for path in _leaves(override.path, override.value):
+        for keys, _ in flatten(override.value, override.path):
+            path = tuple(map(str, keys))
             if path[:2] == ("jobs", job):
                 yield path[2:], override
 
@@ -144,10 +146,6 @@ def _containers(value: Any, path: config.Path) -> Iterator[tuple[config.Path, An
     yield path, value
     for key, inner in value.items() if isinstance(value, Mapping) else ():
         yield from _containers(inner, (*path, str(key)))
-
-
-def _leaves(path: config.Path, value: Any) -> list[config.Path]:
-    return [keys for keys, inner in _containers(value, path) if not isinstance(inner, Mapping)]
 
 
 def _may_name_added_job(path: config.Path, mapping: Mapping[str, Any]) -> bool:

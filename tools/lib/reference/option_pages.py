@@ -16,7 +16,7 @@ from lib.reference.markdown import format_code, format_table, format_text, join_
 from tokenmill.data.pipeline import BLOCKS, BlockConfig
 from tokenmill.editing.docstrings import summarize
 from tokenmill.editing.keys import describe_type, format_default
-from tokenmill.editing.schemas import Schema
+from tokenmill.recipes.keys.schema import Schema
 from tokenmill.values import load_entry
 
 _LEGEND = "A key without a default must be given."

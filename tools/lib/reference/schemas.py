@@ -12,12 +12,12 @@ from typing import Any
 import tokenmill
 from tokenmill import moved
 from tokenmill.editing.schema_builder import SchemaBuilder
-from tokenmill.editing.schemas import Schema, build_case, refer_to, referred_name
 from tokenmill.executors.job import Job
 from tokenmill.executors.planning.tracking import TrackingConfig
 from tokenmill.executors.sites.site import Site
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
+from tokenmill.recipes.keys.schema import Schema, build_case, refer_to, referred_name
 from tokenmill.recipes.new_tokens import NewTokensConfig
 from tokenmill.recipes.sweep.section import SweepOptions
 from tokenmill.values import load_entry
@@ -79,8 +79,6 @@ def build_recipe_schema(entries: Mapping[str, type[Any]]) -> Schema:
     for definition in definitions.values():
         if changes := definition.get("properties", {}).get("model_changes"):
             changes["propertyNames"] = {"enum": list(model)}
-    # The class keeps its first default for stored jobs; see ``recipes.editions``.
-    definitions["PiiConfig"]["properties"]["version"]["default"] = 2
     return _as_document("recipe", root, definitions) | {"required": ["name", "jobs"]}
 
 

@@ -1,3 +1,10 @@
-"""The keys of ``--set``: ``options`` lists those of a recipe, and ``short`` completes a short one."""
+"""The keys of ``--set``.
+
+schema           the JSON schema of a config class
+walking          the keys of a schema, given the values that are written
+options          those of a recipe's jobs
+short            completes a short key
+block_defaults   the defaults that a new run gives its blocks
+"""
 
 __all__: list[str] = []

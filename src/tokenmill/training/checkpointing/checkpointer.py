@@ -43,6 +43,7 @@ from tokenmill.training.checkpointing.saving import (
     prune,
     tensors_to_write,
 )
+from tokenmill.values import find_differences
 
 __all__ = ["Checkpointer", "RunIdentity", "SavePolicy", "load_weights", "read_metrics"]
 
@@ -68,9 +69,17 @@ class RunIdentity:
             item.name: item.default for item in fields(TransformerConfig) if item.default is not MISSING
         }
         added = {key: defaults[key] for key in self.model if key in defaults and key not in state.model}
-        diff = _differences("model", self.model, {**state.model, **added})  # options of later releases
-        diff |= _differences("tokenizer", self.tokenizer_sha256, state.extra.get("tokenizer_sha256"))
-        return diff | (_differences("config", self.config, state.extra.get("config")) if with_config else {})
+        stored_model = {**state.model, **added}  # with the options of later releases
+        pairs: dict[str, tuple[Any, Any]] = {
+            "model": (self.model, stored_model),
+            "tokenizer": (self.tokenizer_sha256, state.extra.get("tokenizer_sha256")),
+        }
+        if with_config:
+            pairs["config"] = (self.config, state.extra.get("config"))
+        found: dict[str, tuple[Any, Any]] = {}
+        for name, (ours, theirs) in pairs.items():
+            found.update(sorted(find_differences(ours, theirs, name, missing="nothing").items()))
+        return found
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -355,18 +364,6 @@ class Checkpointer:
             if other != step:
                 remover.remove(url.rpartition("/")[2])
         self._stale_metrics = {}
-
-
-def _differences(name: str, ours: Any, theirs: Any) -> dict[str, tuple[Any, Any]]:
-    """Dotted key -> (our value, theirs) for each difference."""
-    if storage.dump_json(ours) == storage.dump_json(theirs):
-        return {}
-    if not (isinstance(ours, Mapping) and isinstance(theirs, Mapping)):
-        return {name: (ours, theirs)}
-    diff: dict[str, tuple[Any, Any]] = {}
-    for key in sorted({*ours, *theirs}):
-        diff |= _differences(f"{name}.{key}", ours.get(key, "nothing"), theirs.get(key, "nothing"))
-    return diff
 
 
 def load(opened: Checkpoint, held: Sequence[LocalTensor]) -> None:

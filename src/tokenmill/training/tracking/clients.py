@@ -18,6 +18,7 @@ from tokenmill.executors.quota.removal import Remover
 from tokenmill.internals import missing_internal
 from tokenmill.telemetry import Number
 from tokenmill.training.tracking.target import TrackerTarget
+from tokenmill.values import flatten, join_keys
 
 __all__: list[str] = []
 
@@ -219,7 +220,9 @@ class _Mlflow:
         self._id = run.info.run_id
         # A parameter cannot change, though an option such as the layout may between attempts.
         new = [
-            self._entities.Param(*pair) for pair in _flatten(target.config) if pair[0] not in run.data.params
+            self._entities.Param(*pair)
+            for pair in _format_parameters(target.config)
+            if pair[0] not in run.data.params
         ]
         client.log_batch(self._id, params=new, synchronous=True)
         client.update_run(self._id, status="RUNNING")
@@ -248,12 +251,9 @@ def _mlflow_name(name: str) -> str:
     return re.sub(r"[^\w./ -]", "_", name)
 
 
-def _flatten(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
-    for key, value in values.items():
-        if isinstance(value, Mapping):
-            yield from _flatten(value, f"{prefix}{key}.")
-        else:
-            yield _mlflow_name(f"{prefix}{key}"), str(value)[:_MAX_MLFLOW_PARAMETER]
+def _format_parameters(config: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    for keys, value in flatten(config):
+        yield _mlflow_name(join_keys(keys)), str(value)[:_MAX_MLFLOW_PARAMETER]
 
 
 CLIENTS: dict[str, Callable[[TrackerTarget, int], TrackerClient]] = {

@@ -1,7 +1,7 @@
 """The options in which runs or the members of a sweep differ, under the keys that ``--set`` takes."""
 
 import json
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from tokenmill.errors import TokenmillError
@@ -10,6 +10,7 @@ from tokenmill.training.planning.sizing import sized_options
 from tokenmill.training.trainer_config import SIZE_INPUT
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.trainings import ShownTraining
+from tokenmill.values import flatten, join_keys
 
 __all__: list[str] = []
 
@@ -56,7 +57,7 @@ def _read_options(run: OpenRun, jobs: Collection[str]) -> dict[str, dict[str, st
             values["inputs"] = {
                 name: now.origin(parent) + dot + port for name, (parent, dot, port) in sources.items()
             }
-            groups[f"jobs.{now.origin(job['name'])}"] = dict(_flatten(values))
+            groups[f"jobs.{now.origin(job['name'])}"] = _format_options(values)
     redacted: dict[str, dict[str, str]] = run.redactor.value(groups)
     return redacted
 
@@ -78,14 +79,12 @@ def _read_config(run: OpenRun, job: Mapping[str, Any]) -> Mapping[str, Any]:
     return run.remember(("sized", job["name"]), status.folder, read_sized)
 
 
-def _flatten(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
-    for key, value in values.items():
-        if isinstance(value, Mapping):
-            yield from _flatten(value, f"{prefix}{key}.")
-        elif isinstance(value, list) and any(isinstance(item, Mapping) for item in value):
-            yield from _flatten({str(index): item for index, item in enumerate(value)}, f"{prefix}{key}.")
-        else:
-            yield prefix + key, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+def _format_options(values: Mapping[str, Any]) -> dict[str, str]:
+    options = flatten(values, enters_list=lambda items: any(isinstance(item, Mapping) for item in items))
+    return {
+        join_keys(keys): value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+        for keys, value in options
+    }
 
 
 def _cell(text: str) -> object:

@@ -1,0 +1,38 @@
+"""Defaults of blocks that a new run gets in place of those of their classes.
+
+``recipes.editions`` writes them into the jobs. The schema has them too, for the manual and for ``fields``.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, kw_only=True)
+class BlockDefault:
+    """The default of one option of a kind of block."""
+
+    kind: str
+    key: str
+    value: Any
+    only_with: Mapping[str, Any] = field(default_factory=dict)
+    """Values that the block must have for the option to take effect."""
+
+
+NEW_BLOCK_DEFAULTS = (
+    BlockDefault(kind="pii", key="version", value=2),
+    BlockDefault(kind="extract", key="version", value=2, only_with={"extractor": "fast"}),
+)
+
+
+def find_new_defaults(block: object) -> dict[str, Any]:
+    """Return the new defaults that apply to a block of a recipe, by their keys."""
+    if not isinstance(block, Mapping):
+        return {}
+    return {
+        new.key: new.value
+        for new in NEW_BLOCK_DEFAULTS
+        if block.get("kind") == new.kind and new.only_with.items() <= block.items()
+    }

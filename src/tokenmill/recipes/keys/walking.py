@@ -1,0 +1,124 @@
+"""The keys of a schema and of the values written for it; short keys, ``fields`` and completion use them."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill import config
+from tokenmill.recipes.keys.schema import Schema, read_cases, referred_name
+
+__all__: list[str] = []
+
+ABSENT: Any = object()
+"""Stands for the value of a key that is not written, since null is a value."""
+_MAX_DEPTH = 10
+"""A custom config class may refer to itself."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SchemaKey:
+    """A key that ``--set`` takes."""
+
+    path: config.Path
+    schema: Schema
+    value: Any
+    """The written value, or ``ABSENT``."""
+    is_innermost: bool
+    part_of: config.Path
+    """The outermost optional config above it that is off; empty if there is none."""
+
+    @property
+    def is_off(self) -> bool:
+        """Whether it is null, or has a default that is no mapping; defaults below it then have no effect."""
+        if self.value is ABSENT:
+            return not isinstance(self.schema.get("default", {}), Mapping)
+        return self.value is None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it is a mapping that takes any key."""
+        return any(isinstance(each.get("additionalProperties"), dict) for each in list_members(self.schema))
+
+
+def walk_keys(
+    schema: Schema,
+    definitions: Schema,
+    value: Any = ABSENT,
+    path: config.Path = (),
+    part_of: config.Path = (),
+) -> Iterator[SchemaKey]:
+    """Yield the key at a path, and then all below it. Written values select entries, kinds and list items."""
+    children = _find_children(schema, value, definitions) if len(path) < _MAX_DEPTH else {}
+    key = SchemaKey(path=path, schema=schema, value=value, is_innermost=not children, part_of=part_of)
+    yield key
+    if key.is_off and not part_of:
+        part_of = path
+    for name, (inner, item) in children.items():
+        yield from walk_keys(inner, definitions, item, (*path, name), part_of)
+
+
+def _find_children(schema: Schema, value: Any, definitions: Schema) -> dict[str, tuple[Schema, Any]]:
+    """Return the schema and the value of each key directly below a value."""
+    choices = [definitions.get(referred_name(each), each) for each in list_members(schema)]
+    if isinstance(value, list):
+        items: Schema = next((each["items"] for each in choices if isinstance(each.get("items"), dict)), {})
+        return {name: (items, item) for name, item in _name_items(value).items()}
+    if not isinstance(value, Mapping) and value not in (ABSENT, None):
+        return {}  # an override cannot go through a plain value, nor through a reference
+    written = {str(key): item for key, item in value.items()} if isinstance(value, Mapping) else {}
+    mapping: Schema = next((each for each in choices if "object" in each.get("type", ())), {})
+    if not written and mapping.get("required") == ["kind"]:
+        return {}
+    mapping = _with_selected_case(mapping, written, definitions)
+    fields = {key: each for key, each in mapping.get("properties", {}).items() if "doNotSuggest" not in each}
+    if value is ABSENT and isinstance(schema.get("default"), Mapping):
+        # The owner of a config may give it other defaults than those of its class.
+        fields |= {key: fields[key] | {"default": item} for key, item in schema["default"].items() if fields}
+    if written:
+        fields = {key: _with_default_for(written, field) for key, field in fields.items()}
+    fields |= {key: _find_other_field(mapping, key) for key in written if key not in fields}
+    return {key: (field, written.get(key, ABSENT)) for key, field in fields.items()}
+
+
+def _with_default_for(written: Mapping[str, Any], field: Schema) -> Schema:
+    """Return the schema of a key with the default that it has beside these values."""
+    if field.get("x-default-with", {}).items() <= written.items():
+        return field
+    return field | {"default": field["x-default-else"]}
+
+
+def _find_other_field(mapping: Schema, key: str) -> Schema:
+    """Return the schema of a written key that is no field: a name that the user chose, or a mistake."""
+    others = mapping.get("additionalProperties", {})
+    if others is False and "patternProperties" not in mapping:
+        near = config.nearest(key, mapping["properties"])
+        return {"description": f"Unknown key; {near}" if near else "Unknown key."}
+    return others or {}
+
+
+def _with_selected_case(mapping: Schema, written: Mapping[str, Any], definitions: Schema) -> Schema:
+    """Return the schema of a mapping, with the keys that its ``entry`` or its ``kind`` selects."""
+    for (key, name), then in read_cases(mapping).items():
+        if written.get(key) == name:
+            selected = definitions.get(referred_name(then), then)
+            return {**mapping, **selected, "properties": mapping["properties"] | selected["properties"]}
+    return mapping
+
+
+def _name_items(items: list[Any]) -> dict[str, Any]:
+    """Return the mappings of a list by their key in an override: a unique kind, or else the index."""
+    kinds = {index: item.get("kind") for index, item in enumerate(items) if isinstance(item, Mapping)}
+    named = {}
+    for index, kind in kinds.items():
+        is_named = isinstance(kind, str) and "." not in kind and list(kinds.values()).count(kind) == 1
+        named[str(kind if is_named else index)] = items[index]
+    return named
+
+
+def list_members(schema: Schema) -> list[Schema]:
+    """Return the members of a union that are worth naming: no references, and no deprecated names."""
+    if "anyOf" not in schema:
+        return [schema]
+    return [
+        each for each in schema["anyOf"] if referred_name(each) != "reference" and "doNotSuggest" not in each
+    ]
