@@ -187,7 +187,7 @@ def check_tensors(
     raise ConfigError(
         "the checkpoint is of a model of other sizes",
         where=where,
-        expected=f"the same tensors after {', '.join(_differences(start, model, ''))}",
+        expected=f"the same tensors after {', '.join(_list_changes(start, model))}",
         got=f"tensors: {'; '.join(found)}",
         fix=fix,
     )
