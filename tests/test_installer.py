@@ -1,10 +1,10 @@
 """The commands in fixes install into the environment that runs, with the installer that it has."""
 
-import importlib.util
 import json
 import shutil
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -29,7 +29,9 @@ WORDS = "pip install 'tokenmill[data]'"
 def test_the_installer_is_that_of_the_environment(monkeypatch, installed_by, has_pip, on_path, expected):
     monkeypatch.setattr(sys, "executable", "/my env/bin/python")
     monkeypatch.setattr(installer, "_read_metadata", lambda name: installed_by)
-    monkeypatch.setattr(importlib.util, "find_spec", lambda name: has_pip or None)
+    monkeypatch.setattr(
+        "tokenmill.installer.PathFinder", SimpleNamespace(find_spec=lambda name: has_pip or None)
+    )
     monkeypatch.setattr(shutil, "which", on_path.get)
     assert installer.extra_hint("data") == expected
 

@@ -4,11 +4,11 @@ An environment of uv has no pip, and the ``pip`` on ``PATH`` may belong to anoth
 on PyPI, so a command names it only where the installed one, or its source, answers for that name.
 """
 
-import importlib.util
 import json
 import os
 import shlex
 import sys
+from importlib.machinery import PathFinder
 
 __all__: list[str] = []
 
@@ -19,7 +19,8 @@ def install_hint(*arguments: str) -> str:
 
     install = shlex.join(["pip", "install", *arguments])
     python = shlex.quote(sys.executable)
-    has_pip = importlib.util.find_spec("pip") is not None
+    # A search by all finders would make that of setuptools warn, and unload distutils.
+    has_pip = PathFinder.find_spec("pip") is not None
     has_uv = shutil.which("uv") is not None
     is_by_uv = _read_metadata("INSTALLER").strip() == "uv"
     if has_pip and not (is_by_uv and has_uv):
