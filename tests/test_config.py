@@ -11,9 +11,9 @@ from typing import Any, Literal
 import pytest
 
 from tokenmill import config
+from tokenmill.differences import find_differences
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.executors.job import Job, Recipe, Task
-from tokenmill.values import find_differences
 
 
 @dataclass(frozen=True, kw_only=True)

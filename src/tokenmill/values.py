@@ -19,7 +19,6 @@ import difflib
 import functools
 import importlib
 import inspect
-import json
 import math
 import pkgutil
 import re
@@ -493,65 +492,6 @@ def _recorded_fields(value: Any, former_defaults: bool) -> Iterator[tuple[str, A
             is_left_out = marks[_WAS_ADDED] and inner == marks[_WAS]
         if not is_left_out:
             yield item.name, inner
-
-
-# Flattening and comparing
-
-
-def flatten(
-    value: Any, keys: tuple[Any, ...] = (), *, enters_list: Callable[[Sequence[Any]], bool] | None = None
-) -> Iterator[tuple[tuple[Any, ...], Any]]:
-    """Yield the innermost values of nested mappings, each after the keys that lead to it.
-
-    A list is one value, unless ``enters_list`` accepts it; its items then have their indices as keys.
-
-    >>> dict(flatten({"a": {"b": [7]}})), dict(flatten({"a": {"b": [7]}}, enters_list=bool))
-    ({('a', 'b'): [7]}, {('a', 'b', 0): 7})
-    """
-    if isinstance(value, list | tuple) and enters_list and enters_list(value):
-        value = dict(enumerate(value))
-    if isinstance(value, Mapping):
-        for key, item in value.items():
-            yield from flatten(item, (*keys, key), enters_list=enters_list)
-    else:
-        yield keys, value
-
-
-def join_keys(keys: Iterable[object]) -> str:
-    """Return keys as the dotted key that ``--set`` takes."""
-    return ".".join(map(str, keys))
-
-
-def find_differences(old: Any, new: Any, *keys: str, missing: Any = None) -> dict[str, tuple[Any, Any]]:
-    """Return the two values of each dotted key in which two configs differ, as mappings or dataclasses.
-
-    Values are compared as they are stored, in JSON: a tuple equals a list, and the key 1 is the key "1".
-    ``keys`` lead to the configs, and ``missing`` stands for the value of a key that one of them lacks.
-
-    >>> find_differences({"a": {"b": 1, "c": [2]}}, {"a": {"c": (2,)}}, "config")
-    {'config.a.b': (1, None)}
-    """
-    before = _read_items(old)
-    after = _read_items(new)
-    if before is None or after is None:
-        return {} if _as_stored(old) == _as_stored(new) else {join_keys(keys): (old, new)}
-    found: dict[str, tuple[Any, Any]] = {}
-    for key in before | after:
-        found |= find_differences(
-            before.get(key, missing), after.get(key, missing), *keys, key, missing=missing
-        )
-    return found
-
-
-def _read_items(value: Any) -> dict[str, Any] | None:
-    if dataclasses.is_dataclass(value):
-        return {item.name: getattr(value, item.name) for item in dataclasses.fields(value)}
-    return {str(key): item for key, item in value.items()} if isinstance(value, Mapping) else None
-
-
-def _as_stored(value: Any) -> str:
-    # Keys are sorted only once they are text, since 2 comes before 10, but "2" after "10".
-    return json.dumps(json.loads(json.dumps(plain(value))), sort_keys=True)
 
 
 # Entries

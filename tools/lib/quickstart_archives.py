@@ -69,5 +69,6 @@ def _obtain_one(archive: Archive, folder: Path) -> Path:
         return obtain_archive(archive, folder, download=download)
     except InputError as error:
         fix = f"{FIX}; what is here is kept. Or give input of your own: tools/quickstart --input PATH"
-        fields = {"where": error.where, "expected": error.expected, "got": error.got}
-        raise InputError(error.what, **fields, fix=fix) from error
+        raise InputError(
+            error.what, where=error.where, expected=error.expected, got=error.got, fix=fix
+        ) from error

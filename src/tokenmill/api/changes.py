@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill import config, storage
+from tokenmill.differences import find_differences
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.graph import Node, lay_out
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.planning.estimate import continuation_of
 from tokenmill.executors.record.files import is_job, is_run
 from tokenmill.executors.run_state import read_run
-from tokenmill.values import find_differences
 
 __all__: list[str] = []
 

@@ -8,7 +8,7 @@ import shlex
 import textwrap
 import typing
 from collections.abc import Callable
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 import typer
 
@@ -194,7 +194,7 @@ class _DeclarationBuilder(SchemaBuilder):
         return super().build(hint) if dataclasses.is_dataclass(hint) else {}
 
     def _describe_field(self, cls: type[Any], item: dataclasses.Field[Any]) -> Schema:
-        statement, meaning = read_declarations(cls)[item.name]
+        statement, meaning = read_declarations(cast("Any", cls))[item.name]
         declared = {"x-python-type": ast.unparse(statement.annotation), "description": meaning}
         return super()._describe_field(cls, item) | declared
 

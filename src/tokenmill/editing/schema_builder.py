@@ -2,7 +2,7 @@
 
 import dataclasses
 import json
-from typing import Any
+from typing import Any, cast
 
 from tokenmill.config import format_value
 from tokenmill.editing.docstrings import read_declarations, summarize
@@ -21,7 +21,7 @@ class SchemaBuilder(TypeSchemaBuilder):
 
     def _describe_field(self, cls: type[Any], item: dataclasses.Field[Any]) -> Schema:
         described = _describe_default(item) | _describe_new_default(cls, item)
-        if meaning := read_declarations(cls)[item.name][1]:
+        if meaning := read_declarations(cast("Any", cls))[item.name][1]:
             described["description"] = meaning.replace("``", "`")
         return described
 

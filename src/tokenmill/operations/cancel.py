@@ -16,8 +16,7 @@ from tokenmill import storage
 from tokenmill.config import unknown
 from tokenmill.errors import JobError, StorageError, SubmissionError
 from tokenmill.executors.activity import activity_of
-from tokenmill.executors.backends.capabilities import ReachesQueue
-from tokenmill.executors.backends.queues import queue_access
+from tokenmill.executors.backends.queues import ReachesQueue, queue_access
 from tokenmill.executors.launch import Executor, is_queued, launches_of
 from tokenmill.executors.leases import HEARTBEATS_PER_LEASE, is_running
 from tokenmill.executors.ledger import JobFolder

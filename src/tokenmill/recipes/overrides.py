@@ -6,11 +6,11 @@ from typing import Any
 
 from tokenmill import config
 from tokenmill.config import Override, parse_overrides
+from tokenmill.differences import flatten
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.references import resolve_job_references
 from tokenmill.recipes.samplers import SAMPLER_JOB
-from tokenmill.values import flatten
 
 __all__ = [
     "RECIPE_KEYS",

@@ -1,16 +1,17 @@
 """Capabilities of executors beyond ``launch.Executor``; callers ask for these, never for a class.
 
 An executor has a capability if it has its attributes, without inheriting anything. ``launch`` has two more,
-``Scheduler`` and ``ChoosesNodes``, and ``backends.gpus`` has ``SharesGpus``.
+``Scheduler`` and ``ChoosesNodes``; ``backends.gpus`` has ``SharesGpus``, and ``backends.queues`` has
+``ReachesQueue``.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch
-from tokenmill.executors.submissions import STATUS_SECONDS, QueueAnswer, Submission
+from tokenmill.executors.submissions import QueueAnswer
 
 if TYPE_CHECKING:
     from tokenmill.executors.frozen.launches import LaunchCode
@@ -73,28 +74,6 @@ class KeepsQueueView(Protocol):
     """An executor that keeps the scheduler's last answer, so that the driver's progress costs no query."""
 
     last_queue: QueueAnswer
-
-
-@runtime_checkable
-class ReachesQueue(Protocol):
-    """An executor that finds and ends the recorded submissions of any driver; see ``backends.queues``."""
-
-    def view_queue(
-        self, submissions: Callable[[], Iterable[Submission]], timeout_seconds: float | None = STATUS_SECONDS
-    ) -> QueueAnswer:
-        """Return the queue's answer about some submissions; None: wait as long as for a submission."""
-
-    def share_query(self, answers: Sequence[QueueAnswer], unreadable: tuple[type[Exception], ...]) -> None:
-        """Let unread answers share one query; the errors ``unreadable`` of one do not reach the others."""
-
-    def cancel_queued(self, name: str, owner: str) -> None:
-        """Cancel the jobs of this name; raises SubmissionError if the scheduler refuses."""
-
-    def query_job_ids(self, scheduler_id: str) -> str:
-        """Return the raw job ids of a task, one on a line; nothing if it has left the queue."""
-
-    def list_nodes(self) -> Set[str]:
-        """Return the names of the cluster's nodes; none if they are not known."""
 
 
 @runtime_checkable

@@ -1,13 +1,37 @@
 """The way to a scheduler's queue for code that is not part of a back end."""
 
-from tokenmill.executors.backends.capabilities import ReachesQueue
+from collections.abc import Callable, Iterable, Sequence, Set
+from typing import Protocol, runtime_checkable
+
 from tokenmill.executors.backends.slurm.queue_access import SlurmQueue
-from tokenmill.executors.launch import Executor
+from tokenmill.executors.submissions import STATUS_SECONDS, QueueAnswer, Submission
 
 __all__: list[str] = []
 
 
-def queue_access(executor: Executor | None = None) -> ReachesQueue:
+@runtime_checkable
+class ReachesQueue(Protocol):
+    """An executor that finds and ends the recorded submissions of any driver."""
+
+    def view_queue(
+        self, submissions: Callable[[], Iterable[Submission]], timeout_seconds: float | None = STATUS_SECONDS
+    ) -> QueueAnswer:
+        """Return the queue's answer about some submissions; None: wait as long as for a submission."""
+
+    def share_query(self, answers: Sequence[QueueAnswer], unreadable: tuple[type[Exception], ...]) -> None:
+        """Let unread answers share one query; the errors ``unreadable`` of one do not reach the others."""
+
+    def cancel_queued(self, name: str, owner: str) -> None:
+        """Cancel the jobs of this name; raises SubmissionError if the scheduler refuses."""
+
+    def query_job_ids(self, scheduler_id: str) -> str:
+        """Return the raw job ids of a task, one on a line; nothing if it has left the queue."""
+
+    def list_nodes(self) -> Set[str]:
+        """Return the names of the cluster's nodes; none if they are not known."""
+
+
+def queue_access(executor: object = None) -> ReachesQueue:
     """Return the executor if it reaches a queue, else the queue of the submissions that run folders record.
 
     ``status`` and ``ui`` have no executor: that of a run may be code and files of another user.

@@ -34,7 +34,7 @@ class ChatError(InputError, ConfigError):
     It is a ConfigError too, as which released programs catch it.
     """
 
-    def __init__(self, what: str, *, reason: str = "wrong_type", **parts: str) -> None:
+    def __init__(self, what: str, *, reason: str = "wrong_type", **parts: Any) -> None:
         super().__init__(what, **parts)
         self.reason = reason
 

@@ -27,6 +27,7 @@ from tokenmill.checkpoint_index import (
     record_newest,
     storage_errors,
 )
+from tokenmill.differences import find_differences
 from tokenmill.errors import FormatError, IdentityError, StorageError
 from tokenmill.executors.job import Task
 from tokenmill.executors.quota.removal import Remover
@@ -43,7 +44,6 @@ from tokenmill.training.checkpointing.saving import (
     prune,
     tensors_to_write,
 )
-from tokenmill.values import find_differences
 
 __all__ = ["Checkpointer", "RunIdentity", "SavePolicy", "load_weights", "read_metrics"]
 

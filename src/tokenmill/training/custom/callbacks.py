@@ -139,6 +139,6 @@ def _numbers(callback: Callback, result: Any, during: str) -> dict[str, float | 
     return {str(key): finite(float(value)) for key, value in result.items()}
 
 
-def _refusal(callback: Callback, during: str, what: str, **details: str) -> ConfigError:
+def _refusal(callback: Callback, during: str, what: str, **details: Any) -> ConfigError:
     where = f"{source_of(callback.after_step)}, {during}"
     return ConfigError(f"the callback {name_of(callback)} {what}", where=where, **details)

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from tokenmill import storage
+from tokenmill.differences import flatten, join_keys
 from tokenmill.executors.gangs.logged_steps import on_usual_sample
 from tokenmill.executors.quota.removal import Remover
 from tokenmill.internals import missing_internal
 from tokenmill.telemetry import Number
 from tokenmill.training.tracking.target import TrackerTarget
-from tokenmill.values import flatten, join_keys
 
 __all__: list[str] = []
 

@@ -4,13 +4,13 @@ import json
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from tokenmill.differences import flatten, join_keys
 from tokenmill.errors import TokenmillError
 from tokenmill.html.markup import Html, note, section, table, tag
 from tokenmill.training.planning.sizing import sized_options
 from tokenmill.training.trainer_config import SIZE_INPUT
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.trainings import ShownTraining
-from tokenmill.values import flatten, join_keys
 
 __all__: list[str] = []
 
