@@ -17,13 +17,17 @@ from tokenmill.serving import job
 from tokenmill.serving.job import ADDRESS_NAME, ServeConfig, run
 
 HEALTHY = """
-import http.server
+import http.server, pathlib, sys
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         self.send_response(200 if self.path == "/health" else 404)
         self.end_headers()
 server = http.server.HTTPServer(("127.0.0.1", 0), Handler)
 print(f"small at http://0.0.0.0:{server.server_port}; OpenAI's API at", flush=True)
+path = pathlib.Path(sys.argv[sys.argv.index("--port-file") + 1])
+path.parent.mkdir(parents=True)
+path.with_suffix(".partial").write_text(str(server.server_port))
+path.with_suffix(".partial").rename(path)
 server.serve_forever()
 """
 
@@ -31,7 +35,7 @@ server.serve_forever()
 def start(folder: Path, program: str, monkeypatch: pytest.MonkeyPatch, **options: Any) -> Task:
     """A task whose server is this program."""
     (folder / "program.py").write_text(program)
-    (folder / "python").write_text(f"#!/bin/sh\nexec python3 {folder}/program.py\n")
+    (folder / "python").write_text(f'#!/bin/sh\nexec python3 {folder}/program.py "$@"\n')
     (folder / "python").chmod(0o755)
     monkeypatch.setattr("sys.executable", str(folder / "python"))
     return Task(

@@ -27,7 +27,7 @@ from tokenmill.errors import ConfigError, GangError, StorageError, TokenmillErro
 from tokenmill.executors.documents.attempts import record_search_step, watch_documents
 from tokenmill.executors.documents.watch import DocumentWatch, SearchStep
 from tokenmill.executors.evidence.records import (
-    Failure,
+    AttemptFailure,
 )
 from tokenmill.executors.failures import error_class
 from tokenmill.executors.gangs.gpu_health import check_gpu_health
@@ -477,7 +477,10 @@ def _write_end(
         return
     ending = {"error": "", "class": ""}
     if error is not None:
-        ending = {**Failure.from_error(error, folder.redactor.text).to_json(), "class": error_class(error)}
+        ending = {
+            **AttemptFailure.from_error(error, folder.redactor.text).to_json(),
+            "class": error_class(error),
+        }
     folder.write_attempt(
         {
             **record,

@@ -43,8 +43,8 @@ from tokenmill.errors import (
     WorldError,
 )
 from tokenmill.executors.evidence.records import (
+    AttemptFailure,
     AttemptRecord,
-    Failure,
     read_records,
     since_progress,
 )
@@ -180,7 +180,7 @@ def quarantine_reason(records: Iterable[Mapping[str, Any]], resources: Resources
 
 def final_failure(
     records: Sequence[AttemptRecord], resources: Resources, cap_fix: str = ""
-) -> Failure | None:
+) -> AttemptFailure | None:
     """Return the failure for which a shard is quarantined; None if it is retried.
 
     Args:
@@ -198,21 +198,21 @@ def final_failure(
         return _with_rank(own[-1])
     if any(_at_cap(record, "oom", "memory_bytes", memory_cap(resources)) for record in failed):
         fix = cap_fix or "raise max_memory_bytes"
-        return Failure(message=f"out of memory with {memory_cap(resources) / 1e9:.1f} GB; {fix}")
+        return AttemptFailure(message=f"out of memory with {memory_cap(resources) / 1e9:.1f} GB; {fix}")
     if any(_at_cap(record, "timeout", "time_seconds", time_cap(resources)) for record in failed):
         fix = cap_fix or "raise max_time_seconds, or make shards smaller"
-        return Failure(message=f"not done in {time_cap(resources):.0f} s; {fix}")
+        return AttemptFailure(message=f"not done in {time_cap(resources):.0f} s; {fix}")
     lost = [record for record in worst if record.kind in LOST]
     return _lost_failure(lost, failed) if len(lost) >= resources.max_lost else None
 
 
-def _lost_failure(lost: Sequence[AttemptRecord], failed: Sequence[AttemptRecord]) -> Failure:
+def _lost_failure(lost: Sequence[AttemptRecord], failed: Sequence[AttemptRecord]) -> AttemptFailure:
     if lost and lost[-1].outcome == "error" and lost[-1].kind in ("network", "storage", "node"):
         # its error has the fix
         return _with_rank(lost[-1])
     counts = Counter(record.kind for record in lost)
     kinds = ", ".join(f"{_times(count)} {kind}" for kind, count in sorted(counts.items()))
-    return Failure(
+    return AttemptFailure(
         message=f"its tasks ended {_times(len(lost))} before it was done ({kinds}{_first_ranks(failed)}); "
         "it may be what ends them"
     )
@@ -229,7 +229,7 @@ def _by_attempt(records: Iterable[AttemptRecord]) -> list[list[AttemptRecord]]:
     return list(attempts.values())
 
 
-def _with_rank(record: AttemptRecord) -> Failure:
+def _with_rank(record: AttemptRecord) -> AttemptFailure:
     """The failure of an attempt; of a gang with its rank, unless the error names the rank at fault."""
     failure = record.failure
     if record.world_size == 1 or record.kind == "hang" or failure.names_rank:

@@ -42,8 +42,8 @@ from tokenmill.errors import IdentityError, InputError, StorageError, VersionErr
 from tokenmill.executors.commits import Commits, merge_commits
 from tokenmill.executors.evidence.records import (
     UNKNOWN_LAUNCH,
+    AttemptFailure,
     AttemptRecord,
-    Failure,
     read_records,
 )
 from tokenmill.executors.failures import final_failure
@@ -489,7 +489,7 @@ class JobFolder:
         """Fold the records of every full thousand of shards into one file; returns how many thousands."""
         return self._commits.fold()
 
-    def quarantine(self, shard: int, reason: str | Failure) -> None:
+    def quarantine(self, shard: int, reason: str | AttemptFailure) -> None:
         """Quarantine a shard: no task attempts it again until it is released."""
         facts = {"reason": reason} if isinstance(reason, str) else reason.to_json("reason")
         storage.publish_once(self._quarantine_url(shard), storage.dump_json({"shard": shard, **facts}))
@@ -498,10 +498,10 @@ class JobFolder:
         """Quarantined shard -> reason."""
         return {shard: failure.message for shard, failure in self.final_failures().items()}
 
-    def final_failures(self) -> dict[int, Failure]:
+    def final_failures(self) -> dict[int, AttemptFailure]:
         """Quarantined shard -> its failure."""
         records = [storage.read_json(self.at(path)) for path in self._layout.paths("quarantine")]
-        return {record["shard"]: Failure.from_json(record, "reason") for record in records}
+        return {record["shard"]: AttemptFailure.from_json(record, "reason") for record in records}
 
     def release(self) -> None:
         """Take all shards out of quarantine and reset their failure counts."""

@@ -10,7 +10,7 @@ from typing import Any
 
 from tokenmill.executors.commits import PER_SEGMENT
 from tokenmill.executors.evidence.records import (
-    Failure,
+    AttemptFailure,
 )
 from tokenmill.executors.ledger import FORMAT, JobFolder
 from tokenmill.executors.plan import Plan
@@ -183,7 +183,7 @@ class SimulatedFolder(JobFolder):
         """None: a simulated job writes no output."""
         return iter(())
 
-    def quarantine(self, shard: int, reason: str | Failure) -> None:
+    def quarantine(self, shard: int, reason: str | AttemptFailure) -> None:
         """Quarantine a shard."""
         self.aside.setdefault(shard, reason if isinstance(reason, str) else reason.message)
 

@@ -9,7 +9,7 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, DivergenceError, GangError, NodeError, StartError
 from tokenmill.executors.attempt import TaskPosition, new_record, shard_of
 from tokenmill.executors.control.postmortem import classify_losses, next_step
-from tokenmill.executors.evidence.records import Failure, read_records
+from tokenmill.executors.evidence.records import AttemptFailure, read_records
 from tokenmill.executors.failures import at_fault, error_class, quarantine_reason
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
@@ -21,7 +21,7 @@ WORDINGS = ["", "ein Rang fehlt", "GangError: gone", "DivergenceError: x\n  wher
 
 
 def ending(error):
-    return {"outcome": "error", "class": error_class(error), **Failure.from_error(error).to_json()}
+    return {"outcome": "error", "class": error_class(error), **AttemptFailure.from_error(error).to_json()}
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def folder(tmp_path):
     [
         (ending(ValueError("bad")), "error", ()),
         (ending(NodeError("bad")), "hardware", ("b",)),
-        ({"outcome": "lost", "class": "killed", **Failure(message="").to_json()}, "killed", ()),
+        ({"outcome": "lost", "class": "killed", **AttemptFailure(message="").to_json()}, "killed", ()),
     ],
 )
 def test_rewording_changes_no_verdict(culprit, kind, excluded):
@@ -72,7 +72,7 @@ def test_rewording_changes_no_verdict(culprit, kind, excluded):
 @pytest.mark.parametrize("wording", WORDINGS)
 @pytest.mark.parametrize("error", [ValueError("x"), DivergenceError("x", fix="--set rate=1")])
 def test_rewording_changes_nothing_after_a_quarantine(folder, wording, error):
-    folder.quarantine(0, replace(Failure.from_error(error), message=wording))
+    folder.quarantine(0, replace(AttemptFailure.from_error(error), message=wording))
     assert folder.quarantined() == {0: wording}
     assert folder.final_failures()[0].error_type == type(error).__name__
     assert ("resume" in next_step({"g": folder}, [], [], "run")) == isinstance(error, ValueError)
@@ -89,12 +89,14 @@ def test_rewording_changes_nothing_after_a_quarantine(folder, wording, error):
     ],
 )
 def test_a_record_of_an_earlier_release_gives_the_same_facts(error):
-    assert Failure.from_json({"error": f"{type(error).__name__}: {error}"}) == Failure.from_error(error)
+    assert AttemptFailure.from_json(
+        {"error": f"{type(error).__name__}: {error}"}
+    ) == AttemptFailure.from_error(error)
 
 
 def test_no_part_of_a_secret_is_in_the_summary():
     secret = "s3cret\n" * 100
-    failure = Failure.from_error(ValueError(secret), lambda text: text.replace(secret, "***"))
+    failure = AttemptFailure.from_error(ValueError(secret), lambda text: text.replace(secret, "***"))
     assert "s3cret" not in str(failure.to_json())
 
 

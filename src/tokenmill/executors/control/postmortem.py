@@ -6,8 +6,8 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.executors.evidence.records import (
+    AttemptFailure,
     AttemptRecord,
-    Failure,
     as_lost,
     read_records,
 )
@@ -195,7 +195,7 @@ def next_step(
     """Return the fix for a run that has failed; ``failed_before`` are the jobs that had at the start."""
     by_job = {name: folder.final_failures() for name, folder in folders.items()}
     failures = [failure for of_job in by_job.values() for failure in of_job.values()]
-    failures += map(Failure.from_error, refusals)
+    failures += map(AttemptFailure.from_error, refusals)
     if any(failure.suggests_override for failure in failures):
         return "the command of this run again, with the --set above"
     fix = f"tokenmill logs {shlex.quote(run_url)} --failed; then {resume_command(run_url)}"

@@ -11,7 +11,7 @@ from tokenmill.executors.documents.faults import RECORD_KEY, FaultSearch
 from tokenmill.executors.documents.stalls import StallThread, StallTimer
 from tokenmill.executors.documents.watch import SearchStep
 from tokenmill.executors.evidence.records import (
-    Failure,
+    AttemptFailure,
     as_lost,
 )
 from tokenmill.executors.job import Task
@@ -73,7 +73,7 @@ def record_search_step(
         folder.write_attempt(as_lost(ended, "document", message))
     else:
         folder.write_attempt(
-            ended | {"outcome": "error", "class": "document", **Failure(message=message).to_json()}
+            ended | {"outcome": "error", "class": "document", **AttemptFailure(message=message).to_json()}
         )
 
 

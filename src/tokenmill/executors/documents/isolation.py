@@ -28,7 +28,7 @@ from tokenmill.executors.documents.faults import DocumentFault, FaultSearch
 from tokenmill.executors.documents.stalls import StallTimer
 from tokenmill.executors.documents.watch import DocumentWatch, SearchStep, Work, describe_work
 from tokenmill.executors.evidence.records import (
-    Failure,
+    AttemptFailure,
     as_lost,
 )
 from tokenmill.executors.job import Job, Shard
@@ -177,7 +177,7 @@ def _record_death(
     elif work is not None:
         # The block crashes whatever it is given, which is as much the entry's error as an exception is.
         message += "; it also crashes on other documents, so none is skipped"
-        ended = {**record, "outcome": "error", "class": "error", **Failure(message=message).to_json()}
+        ended = {**record, "outcome": "error", "class": "error", **AttemptFailure(message=message).to_json()}
     else:
         ended = as_lost(record, "killed", message)
     folder.write_attempt(ended)

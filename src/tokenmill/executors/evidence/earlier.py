@@ -16,7 +16,7 @@ _GANG_ATTEMPT = re.compile(r"-s(\d+)r(\d+)(?:n(\d+))?$")
 
 
 def recover_error_fields(message: str) -> dict[str, Any]:
-    """Return the fields of a ``Failure``, from the error of an attempt or the reason of a quarantine.
+    """Return the fields of an ``AttemptFailure``, from the error of an attempt or the reason of a quarantine.
 
     >>> recover_error_fields("rank 1 of 2 on node3: DivergenceError: the loss is not finite")["error_type"]
     'DivergenceError'

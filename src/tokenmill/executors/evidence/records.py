@@ -19,7 +19,7 @@ _LaunchNumbers = Callable[[str], int]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Failure:
+class AttemptFailure:
     """A message for users, and the facts about it that decisions use."""
 
     message: str
@@ -64,7 +64,7 @@ class Failure:
         return {message_key: self.message, **{name: getattr(self, name) for name in _FACTS}}
 
 
-_FACTS = tuple(each.name for each in fields(Failure) if each.name != "message")
+_FACTS = tuple(each.name for each in fields(AttemptFailure) if each.name != "message")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,7 +86,7 @@ class AttemptRecord:
     """Failure class that the retry limits count; see ``failures``."""
     own_kind: str
     """The class before a node or the storage was blamed instead; empty if none was."""
-    failure: Failure
+    failure: AttemptFailure
     hanging_ranks: Sequence[int]
     """Ranks that the hang watchdog has named."""
     progress: Sequence[str] | None
@@ -117,7 +117,7 @@ class AttemptRecord:
             outcome=stored["outcome"],
             kind=kind,
             own_kind=stored.get("own_class", ""),
-            failure=Failure.from_json(stored),
+            failure=AttemptFailure.from_json(stored),
             hanging_ranks=stored.get("hangs", ()),
             progress=stored.get("progress"),
             stored=stored,
@@ -154,7 +154,7 @@ def as_lost(
 ) -> dict[str, Any]:
     """Return the record of an attempt whose process has died; all such records are made here."""
     message = message or f"ended unexpectedly on {stored['host']} ({kind})"
-    failure = Failure(message=message, is_peer_loss=is_peer_loss)
+    failure = AttemptFailure(message=message, is_peer_loss=is_peer_loss)
     return {"seconds": 0.0, **stored, "outcome": "lost", "class": kind, **failure.to_json()}
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import StorageError
 from tokenmill.executors.evidence.records import (
-    Failure,
+    AttemptFailure,
     read_records,
     since_progress,
 )
@@ -31,7 +31,7 @@ class AttemptFiles:
         """Write or rewrite a record; failures and stops are written durably."""
         url = self.record_url(record["shard"], record["attempt"], record["rank"])
         durable = record["outcome"] not in ("running", "done", "late")
-        if record["outcome"] == "lost" and Failure.from_json(record).is_peer_loss:
+        if record["outcome"] == "lost" and AttemptFailure.from_json(record).is_peer_loss:
             durable = False  # one of thousands that only followed the rank at fault
         storage.write_atomic(url, storage.dump_json(dict(record)), durable=durable)
 
