@@ -32,6 +32,7 @@ _BIND, _RECURSIVE, _PRIVATE = 1 << 12, 1 << 14, 1 << 18
 # PR_SET_* of sys/prctl.h
 _DEATH_SIGNAL, _SUBREAPER, _NO_NEW_PRIVILEGES = 1, 36, 38
 _SECCOMP, _FILTER_MODE = 22, 2
+_MFD_CLOEXEC = 1  # linux/memfd.h
 # linux/landlock.h, and the numbers of its calls, which libc does not wrap
 _LANDLOCK_CALLS = {"create_ruleset": 444, "add_rule": 445, "restrict_self": 446}
 _EXECUTE, _WRITE_FILE, _READ_FILE, _READ_FOLDER = 1, 2, 4, 8
@@ -100,7 +101,7 @@ class SandboxSupervisor:
         self._num_tasks = _num_tasks(self._user)
         self._token = os.urandom(_TOKEN_BYTES // 2).hex().encode()
         self._program, self._status, self._output, self._setup_error = map(
-            os.memfd_create, ("program", "status", "output", "setup_error")
+            _open_memory_file, ("program", "status", "output", "setup_error")
         )
         with open(self._program, "wb", closefd=False) as file:
             file.write(self._token + order["program"].encode(errors="replace"))
@@ -211,6 +212,14 @@ class SandboxSupervisor:
             # the hard CPU limit stops programs that ignore the signal of the soft one
             hard = soft + 1 if kind == resource.RLIMIT_CPU and soft != ceiling else soft
             resource.setrlimit(kind, (soft, hard))
+
+
+def _open_memory_file(name: str) -> int:
+    """Return the descriptor of a new file in memory; conda's Python has no ``os.memfd_create``."""
+    descriptor: int = _libc.memfd_create(name.encode(), _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), f"memfd_create: {os.strerror(ctypes.get_errno())}")
+    return descriptor
 
 
 def _unused_uid() -> int:
