@@ -8,6 +8,7 @@ import ast
 import dataclasses
 import inspect
 import json
+import re
 import typing
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -22,6 +23,10 @@ _CONFLICTS = (
     "tokenmill.data.document.Document no longer takes size as argument 8",
 )
 """Positions on which the releases disagree with each other, so that only the later one can be kept."""
+_LOST_WITH_PYDANTIC = re.compile(
+    r"tokenmill\.serving\.openai_requests\.\w+( no longer takes \*|\.(model_config|check_characters) is gone)"
+)
+"""Release 0.3 made dataclasses of these models of pydantic; see CHANGELOG.md."""
 
 
 def list_public_names(sources: Mapping[str, str]) -> dict[str, list[str]]:
@@ -77,8 +82,12 @@ def compare_offers(now: Mapping[str, Parameters], released: Mapping[str, Paramet
     faults = {}
     for label, old in released.items():
         found = _compare(now[label], old) if label in now else ["is gone"]
-        faults[label] = [fault for fault in found if f"{label} {fault}" not in _CONFLICTS]
+        faults[label] = [fault for fault in found if not _is_settled(f"{label} {fault}")]
     return faults
+
+
+def _is_settled(fault: str) -> bool:
+    return fault in _CONFLICTS or _LOST_WITH_PYDANTIC.fullmatch(fault) is not None
 
 
 def describe_call(function: Any) -> Parameters:

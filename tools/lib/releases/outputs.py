@@ -28,8 +28,11 @@ def list_outputs(run: Path) -> dict[str, Path]:
 def compare_outputs(run: Path, right_run: Path) -> list[str]:
     """Return the outputs of the right run that the other one lacks, or has with another content."""
     outputs = list_outputs(run)
+    right_outputs = list_outputs(right_run)
+    if not right_outputs:
+        return [f"{right_run} has no outputs to compare with"]
     faults = []
-    for name, right in sorted(list_outputs(right_run).items()):
+    for name, right in sorted(right_outputs.items()):
         if name not in outputs:
             if _read(name, right) != []:  # release 0.1 also wrote files without documents
                 faults.append(f"{name} is missing")
@@ -78,4 +81,15 @@ def _read(name: str, path: Path) -> Any:
     value = json.loads(path.read_text())
     if name.endswith("/index.json"):  # the rest of a checkpoint's index has checksums and times
         return {key: value[key] for key in ("step", "consumed_tokens", "model")}
+    if name.endswith("/tokenizer_config.json") and "chat_template" in value:
+        value["chat_template"] = _render_chat(value["chat_template"])
     return value
+
+
+def _render_chat(template: str) -> str:
+    """Return a template's text for a plain chat; that must stay when a later release adds tool calls."""
+    from jinja2.sandbox import SandboxedEnvironment
+
+    messages = [{"role": role, "content": "river"} for role in ("system", "user", "assistant", "user")]
+    compiled = SandboxedEnvironment(trim_blocks=True, lstrip_blocks=True).from_string(template)
+    return compiled.render(messages=messages, eos_token="<end>", add_generation_prompt=True)  # noqa: S106
