@@ -10,6 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from tokenmill.cli import app
+from tokenmill.executors.ports import Ports
+from tokenmill.executors.run_state import folders_of
 
 RECIPE = (Path(__file__).parents[1] / "support/words.yaml").read_text()
 FIRST = "run words.yaml --executor local --set lines=lines.jsonl --set split.target_bytes=50"
@@ -56,6 +58,24 @@ def test_a_later_edit_of_the_file_does_not_enter_the_run(run, is_deleted):
     assert "the run keeps the recipe" in invoke("resume runs/words --set count.time_seconds=99")
     resources = recorded(run)[0]["jobs"][1]["resources"]
     assert (resources["max_attempts"], resources["time_seconds"]) == (1, 99)
+
+
+@pytest.mark.parametrize(
+    ("function", "needs", "message"),
+    [
+        ("recipes.building.ports_of", Ports(packages=("absent_package",)), "absent_package"),
+        ("api.tracking.own_trackers", ["absent_tracker"], "the tracker absent_tracker is not installed"),
+    ],
+)
+def test_resume_checks_the_needs_of_unfinished_jobs_only(run, monkeypatch, function, needs, message):
+    monkeypatch.setattr(f"tokenmill.{function}", lambda *_: needs)
+    before = recorded(run)
+    invoke("resume runs/words")
+    assert recorded(run) == before
+    Path(folders_of(str(run))["count"].at("manifest.json")).unlink()
+    result = CliRunner().invoke(app, ["resume", "runs/words"])
+    assert result.exit_code != 0
+    assert message in result.stderr
 
 
 def test_a_sweep_with_a_changed_member(run):

@@ -16,6 +16,7 @@ The modules behind the names of ``tokenmill``::
 The modules below both those and the commands::
 
     driving                     loads, checks and drives a run, and prints its results
+    preparing                   checks of packages and trackers, and downloads, before the first task
     evaluation_run              the run that scores models
     placement                   the executor of a run
     changes                     configs that changed since the run was last started

@@ -1,6 +1,6 @@
 """The steps of a run: load the recipe, make the executor, drive the run, print the results.
 
-``resume`` and ``drive`` share everything after loading. Next comes ``executors.control.driver``.
+``resume`` joins at ``start_run``, and ``drive`` at ``drive_run``. Next comes ``executors.control.driver``.
 """
 
 import contextlib
@@ -35,8 +35,8 @@ from tokenmill.api.notifications import (
 from tokenmill.api.options import ControllerOption, DetachOption, Output, is_main_thread, stdout_to_stderr
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement, site_of
 from tokenmill.api.plan_view import show_plan
+from tokenmill.api.preparing import prepare_run
 from tokenmill.api.saved_command import SavedCommand, describe_command, save_command
-from tokenmill.api.tracking import with_tracking
 from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import JobError, StorageError
 from tokenmill.executors import secrets, worker
@@ -46,7 +46,6 @@ from tokenmill.executors.control.controller import check_kind, hand_over, leave_
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.frozen.modules import UserModules
-from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.executors.inputs.task_limit import describe_task_limits
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
@@ -57,7 +56,6 @@ from tokenmill.executors.run_state import JobStatus
 from tokenmill.executors.secrets.declared import describe_webhooks, find_signed_inputs, recipe_redactor
 from tokenmill.executors.secrets.streams import hide_in_streams
 from tokenmill.executors.sites.user_settings import with_user_secrets
-from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations import report as reports
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.needs import estimate_seconds
@@ -102,6 +100,8 @@ class RecipeRun:
     """The ``--set`` arguments that it was loaded with."""
     command: SavedCommand | None = None
     """The command to which ``resume --set`` will add."""
+    is_recorded: bool = False
+    """The recipe is the run's own record, which was fitted and estimated when it was written."""
     keeps_code: bool = False
     """On SLURM, continue with the run's frozen code."""
     retry_failed: bool = False
@@ -127,35 +127,34 @@ def start_run(
     run: RecipeRun, manner: RunMode, placement: PlacementOptions, telling: NotifyOptions, output: Output
 ) -> None:
     """Check a loaded recipe against its inputs and its executor, then drive it or show its plan."""
-    run_dir, changes = run.run_dir, changed_jobs(run.recipe, run.run_dir)
-    for line in changes:
-        print(line, file=sys.stderr)
+    run_dir = run.run_dir
+    changes = [] if run.is_recorded else changed_jobs(run.recipe, run_dir)
+    sys.stderr.writelines(f"{line}\n" for line in changes)
     executor = make_executor(placement, run_dir, only_look=manner.dry_run)
     if isinstance(executor, FreezesCode):
         executor.code.keeps_snapshot = run.keeps_code
     check_kind(manner.controller, executor)
     _warn_of_stale_modules(run.recipe)
-    loaded, estimates = fit_recipe(run.recipe, run.file, run_dir, manner.hardware, run.overrides)
-    if run.file:  # evaluate has no file, and names the weights itself
+    loaded = run.recipe
+    estimates: dict[str, JobEstimate] = {}
+    if not run.is_recorded:
+        loaded, estimates = fit_recipe(loaded, run.file, run_dir, manner.hardware, run.overrides)
+    if run.file or run.is_recorded:  # evaluate has no file, and names the weights itself
         print_commits(loaded, run_dir, output)
     if manner.dry_run:
-        check_targets(run_dir, telling, executor, worker.redactor() | recipe_redactor(loaded))
+        if not run.is_recorded:
+            check_targets(run_dir, telling, executor, worker.redactor() | recipe_redactor(loaded))
         show_plan(output, loaded, run_dir, executor, manner.hardware)
         return
     confirm_run(run_dir)
-    loaded = with_tracking(loaded, site_of(executor), run_dir)
-    check_estimates(estimates)
-    _print_outlook(loaded, estimates, output)
-    _warn_of_signed_inputs(loaded, run_dir)
-    # These are no errors, since a QOS or a reservation may allow more than the partition does.
-    sys.stderr.writelines(f"warning: {line}\n" for line in find_excess_requests(loaded, run_dir, executor))
-    _prepare_machine(loaded, run_dir, executor)
-    if manner.detach and manner.controller == "process":
-        warn_if_detached(telling, executor)
+    if not run.is_recorded:
+        check_estimates(estimates)
+        _print_outlook(loaded, estimates, output)
+        _warn_of_requests(loaded, run_dir, executor)
+    loaded = prepare_run(loaded, run_dir, executor, is_recorded=run.is_recorded)
     detach = manner.detach or manner.controller != "process"
     if detach:
-        warn_of_unsaved_targets(telling)
-    later = estimate_later_pretrainings(loaded, manner.hardware, run_dir)
+        _warn_of_notifications(telling, manner, executor)
     work = DriverArguments(
         recipe=with_secrets(loaded, executor),
         executor=executor,
@@ -163,8 +162,10 @@ def start_run(
         retry_failed=run.retry_failed,
         shows_results=run.shows_results,
         command=run.command,
-        planned_seconds=estimate_seconds(loaded, estimates | later, executor),
     )
+    if not run.is_recorded:
+        later = estimate_later_pretrainings(loaded, manner.hardware, run_dir)
+        work = replace(work, planned_seconds=estimate_seconds(loaded, estimates | later, executor))
     try:
         drive_run(work, run_dir, placement, telling, output)
     except JobError:
@@ -175,13 +176,16 @@ def start_run(
         leave_run(run_dir, manner.controller, executor)
 
 
-def _prepare_machine(recipe: Recipe, run_dir: str, executor: Executor) -> None:
-    """Check the packages, download the models and compile the kernels, before any task needs them."""
-    is_here = not executor.queues
-    if is_here:
-        recipes.check_packages(recipe)
-    download_models(recipe, run_dir)
-    compile_ahead([(job.entry, job.config) for job in recipe.jobs], is_here=is_here)
+def _warn_of_requests(recipe: Recipe, run_dir: str, executor: Executor) -> None:
+    _warn_of_signed_inputs(recipe, run_dir)
+    # These are no errors, since a QOS or a reservation may allow more than the partition does.
+    sys.stderr.writelines(f"warning: {line}\n" for line in find_excess_requests(recipe, run_dir, executor))
+
+
+def _warn_of_notifications(telling: NotifyOptions, manner: RunMode, executor: Executor) -> None:
+    if manner.controller == "process":
+        warn_if_detached(telling, executor)
+    warn_of_unsaved_targets(telling)
 
 
 def _print_outlook(recipe: Recipe, estimates: Mapping[str, JobEstimate], output: Output) -> None:

@@ -1,7 +1,7 @@
 """The trackers of a run, from its recipe and its site, and their checks before the queue."""
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from tokenmill.api.options import print_warning
@@ -20,9 +20,16 @@ _TRACKED_ENTRIES = ("tokenmill.training.", "tokenmill.alignment.", "tokenmill.ev
 
 
 def with_tracking(
-    recipe: Recipe, site: Site, run_dir: str, warn: Callable[[str], None] = print_warning
+    recipe: Recipe,
+    site: Site,
+    run_dir: str,
+    warn: Callable[[str], None] = print_warning,
+    *,
+    finished: Collection[str] = (),
 ) -> Recipe:
     """Return the recipe with those values of the site's ``tracking`` that it does not set itself.
+
+    The trackers of the jobs named in ``finished`` are not checked.
 
     Raises:
         MissingExtraError: a tracker's package is missing.
@@ -33,8 +40,9 @@ def with_tracking(
         given = read_run(run_dir).get("tracking")  # a repeated command must not end the curves in silence
     values = {**site.tracking, **(given or {})}
     options = build(TrackingConfig, values, "tracking")
-    kinds = [kind for job in recipe.jobs for kind in own_trackers(job)]
-    if recipe.tracking or any(job.entry.startswith(_TRACKED_ENTRIES) for job in recipe.jobs):
+    jobs = [job for job in recipe.jobs if job.name not in finished]
+    kinds = [kind for job in jobs for kind in own_trackers(job)]
+    if recipe.tracking or any(job.entry.startswith(_TRACKED_ENTRIES) for job in jobs):
         kinds += options.trackers
     for kind in dict.fromkeys(kinds):
         if kind != "mlflow" or "MLFLOW_TRACKING_URI" not in (*site.variables, *site.secrets, *recipe.secrets):

@@ -8,21 +8,15 @@ import typer
 
 from tokenmill import recipes
 from tokenmill.api.driving import (
-    DriverArguments,
     RecipeRun,
     ReleaseOption,
     RunMode,
-    drive_run,
-    leave_run,
     releasing,
     start_run,
-    with_secrets,
 )
-from tokenmill.api.notifications import NotifyOptions, load_notify_options, warn_of_unsaved_targets
-from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
-from tokenmill.api.plan_view import show_plan
+from tokenmill.api.notifications import NotifyOptions, load_notify_options
+from tokenmill.api.placement import PlacementOptions, load_placement, use_frozen_code
 from tokenmill.api.saved_command import load_changed, read_command
-from tokenmill.api.used_weights import print_commits
 from tokenmill.cli.command import (
     ControllerOption,
     DetachOption,
@@ -33,10 +27,7 @@ from tokenmill.cli.command import (
 )
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config import parse_overrides
-from tokenmill.executors.backends.capabilities import FreezesCode
-from tokenmill.executors.control.controller import check_kind
 from tokenmill.executors.control.trust import confirm_run
-from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.quota.intermediates import with_release
 from tokenmill.executors.record.files import locate_run_file
@@ -89,26 +80,16 @@ def resume(
         loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], locate_run_file(run_dir))
         if overrides:
             run = _change_run(run_dir, overrides, release or _has_released(loaded), update_code)
-            manner = RunMode(dry_run=dry_run, detach=detach, controller=controller)
-            start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
-            return
-        executor = make_executor(chosen, run_dir, only_look=dry_run)
-        if dry_run:
-            show_plan(output, releasing(loaded) if release else loaded, run_dir, executor)
-            return
-        if isinstance(executor, FreezesCode):
-            executor.code.keeps_snapshot = not update_code
-        check_kind(controller, executor)
-        loaded = with_secrets(releasing(loaded) if release else loaded, executor)
-        print_commits(loaded, run_dir, output)
-        download_models(loaded, run_dir)
-        detach = detach or controller != "process"
-        if detach:
-            warn_of_unsaved_targets(telling)
-        work = DriverArguments(recipe=loaded, executor=executor, detach=detach, retry_failed=True)
-        drive_run(work, run_dir, chosen, load_notify_options(run_dir, telling), output)
-        if detach:
-            leave_run(run_dir, controller, executor)
+        else:
+            run = RecipeRun(
+                recipe=releasing(loaded) if release else loaded,
+                run_dir=run_dir,
+                is_recorded=True,
+                keeps_code=not update_code,
+                retry_failed=True,
+            )
+        manner = RunMode(dry_run=dry_run, detach=detach, controller=controller)
+        start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
 
 
 def _change_run(run_dir: str, overrides: Sequence[str], release: bool, update_code: bool) -> RecipeRun:

@@ -6,7 +6,7 @@ the first job starts.
 
 import dataclasses
 import importlib.util
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -117,13 +117,17 @@ def recipe_of_run(values: Mapping[str, Any], where: str) -> Recipe:
     return recipe
 
 
-def check_packages(recipe: Recipe) -> None:
+def check_packages(recipe: Recipe, *, finished: Collection[str] = ()) -> None:
     """Refuse a recipe whose jobs need packages that are not installed here, before the first one begins.
+
+    The jobs named in ``finished`` need none.
 
     Raises:
         MissingExtraError: a package is missing.
     """
     for job in recipe.jobs:
+        if job.name in finished:
+            continue
         function, cls = config.load_entry(job.entry)
         ports = ports_of(function, config.build(cls, job.config, Place(job.name)))
         for package in ports.packages if ports else ():

@@ -1,0 +1,40 @@
+"""Checks and downloads before a run starts or resumes, so that no task fails for lack of them."""
+
+from dataclasses import replace
+
+from tokenmill import recipes
+from tokenmill.api.placement import site_of
+from tokenmill.api.tracking import with_tracking
+from tokenmill.executors.inputs.downloads import download_models
+from tokenmill.executors.job import Recipe
+from tokenmill.executors.launch import Executor
+from tokenmill.executors.record.files import has_manifest
+from tokenmill.executors.run_state import excused_jobs, folders_of
+from tokenmill.native.ahead import compile_ahead
+
+__all__: list[str] = []
+
+
+def prepare_run(recipe: Recipe, run_dir: str, executor: Executor, *, is_recorded: bool) -> Recipe:
+    """Check trackers and packages, download models and compile kernels; return the recipe with its trackers.
+
+    A recipe from the run's record keeps the recorded trackers, and its finished jobs need nothing.
+
+    Raises:
+        MissingExtraError: the package of a job or of a tracker is missing.
+        ConfigError: a tracker has no place for the run.
+    """
+    site = site_of(executor)
+    finished: set[str] = set()
+    if is_recorded:
+        site = replace(site, tracking={})
+        finished = {name for name, folder in folders_of(run_dir).items() if has_manifest(folder.url)}
+        finished |= excused_jobs(run_dir)
+    recipe = with_tracking(recipe, site, run_dir, finished=finished)
+    is_here = not executor.queues
+    if is_here:
+        recipes.check_packages(recipe, finished=finished)
+    download_models(recipe, run_dir)
+    pending = [(job.entry, job.config) for job in recipe.jobs if job.name not in finished]
+    compile_ahead(pending, is_here=is_here)
+    return recipe
