@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import tokenmill
+from tokenmill.errors import FixScope, InputError
 
 SOURCE = Path(tokenmill.__file__).parent
 
@@ -22,3 +23,15 @@ def test_only_config_parses_overrides() -> None:
         "recipes/sweep/section.py",  # --sweep KEY=A,B
     }
     assert splitters - other_syntax == {"config.py"}
+
+
+def test_only_errors_fills_the_placeholders_of_fixes() -> None:
+    assert find_modules(r"(fill|replace)\([^,)]*(jobs\.JOB|blocks\.N)") == {"errors.py"}
+
+
+def test_each_caller_adds_its_part_of_a_key_and_the_innermost_wins() -> None:
+    error = InputError("no list", got="jobs.JOB.txt", fix="--set jobs.JOB.config.blocks.N.path=FILE")
+    for scope in (FixScope(block=0), FixScope(block=1), FixScope(section="inner"), FixScope(job="clean")):
+        error.scope_fix(scope)
+    assert error.fix == "--set jobs.clean.config.inner.blocks.0.path=FILE"
+    assert str(error) == f"no list\n  got: jobs.JOB.txt\n  fix: {error.fix}"

@@ -26,7 +26,7 @@
 A message says what happened, where, what was expected against what was found, and what to do next.
 """
 
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from tokenmill.installer import extra_hint
 
@@ -59,6 +59,37 @@ ErrorTag = Literal["", "no_answer", "no_such_revision", "offline", "out_of_range
 """Cases that a caller handles apart from other errors of their class. No code reads a message for this."""
 
 
+class FixScope(NamedTuple):
+    """The place in a recipe of the options that a fix names.
+
+    Inner code does not know its place, and writes ``jobs.JOB.config.KEY`` or ``blocks.N.KEY``. Each caller
+    states the part that it knows; the other placeholders stay for the callers further out.
+
+    >>> FixScope(job="tune", section="trainer").render("--set jobs.JOB.config.seed=1")
+    '--set jobs.tune.config.trainer.seed=1'
+    """
+
+    job: str = ""
+    section: str = ""
+    """Key of the job's config that holds the config of the inner code."""
+    block: int | None = None
+    """Position of the block in its pipeline."""
+    arguments: str = ""
+    """Outside a recipe: the section whose options are keyword arguments of a Python function."""
+
+    def render(self, text: str) -> str:
+        """Return a fix, or a message that contains one, with the known parts in its keys."""
+        if self.arguments:
+            text = text.replace(f"--set jobs.JOB.config.{self.arguments}.", "pass ")
+        if self.block is not None:
+            text = text.replace("blocks.N.", f"blocks.{self.block}.")
+        if self.section:
+            text = text.replace("jobs.JOB.config.", f"jobs.JOB.config.{self.section}.")
+        if self.job:
+            text = text.replace("jobs.JOB.", f"jobs.{self.job}.")
+        return text
+
+
 class TokenmillError(Exception):
     """An error whose message a user can act on.
 
@@ -89,11 +120,12 @@ class TokenmillError(Exception):
         parts = [("where", where), ("expected", expected), ("got", got), ("fix", fix)]
         super().__init__("\n".join([what, *(f"  {key}: {value}" for key, value in parts if value)]))
 
-    def fill(self, old: str, new: str) -> None:
-        """Replace a placeholder in the fix; called by outer code that knows the value.
+    def scope_fix(self, scope: FixScope) -> None:
+        """Complete the keys in the fix; called by outer code that knows their place in the recipe."""
+        self.fill(self.fix, scope.render(self.fix))
 
-        A reader suggests ``--set jobs.JOB.config.reader.text_key=KEY``; the attempt knows the job's name.
-        """
+    def fill(self, old: str, new: str) -> None:
+        """Replace words of the fix; called by outer code that has better advice."""
         fix = self.fix.replace(old, new)
         self.args = (str(self).removesuffix(self.fix) + fix,) if self.fix else self.args
         self.fix = fix

@@ -32,7 +32,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast
 
 from tokenmill.environment import variable
-from tokenmill.errors import ConfigError, MissingExtraError
+from tokenmill.errors import ConfigError, FixScope, MissingExtraError
 from tokenmill.installer import install_hint
 
 __all__ = [
@@ -232,7 +232,7 @@ def _build_dataclass(cls: type[Any], value: Any, place: Place, check: Check) -> 
             inner = ": ".join(part for part in (str(place), error.where) if part)
         fix = error.fix
         if place.path[:1] == ("jobs",):
-            fix = fix.replace("jobs.JOB.", f"jobs.{place.path[1]}.")
+            fix = FixScope(job=str(place.path[1])).render(fix)
         raise ConfigError(
             error.what, where=inner, expected=error.expected, got=error.got, fix=fix, tag=error.tag
         ) from error

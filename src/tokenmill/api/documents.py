@@ -9,7 +9,7 @@ from tokenmill import config
 from tokenmill.api.arguments import PathLike, path_text
 from tokenmill.data import readers
 from tokenmill.data.document import Document
-from tokenmill.errors import InputError
+from tokenmill.errors import FixScope, InputError
 from tokenmill.executors.graph import source_of
 from tokenmill.executors.inputs.finder import InputFinder
 from tokenmill.executors.job import Piece, Recipe
@@ -62,7 +62,7 @@ def _read(pieces: Sequence[Piece], options: readers.ReaderConfig) -> Iterator[Do
             pieces, options, readers.Account(on_broken=note, on_passed_over=note)
         )
     except InputError as error:
-        error.fill("--set jobs.JOB.config.reader.", "pass ")
+        error.scope_fix(FixScope(arguments="reader"))
         raise
     if problems:
         warnings.warn(

@@ -38,7 +38,7 @@ from tokenmill.api.plan_view import show_plan
 from tokenmill.api.preparing import prepare_run
 from tokenmill.api.saved_command import SavedCommand, describe_command, save_command
 from tokenmill.api.used_weights import print_commits
-from tokenmill.errors import JobError, StorageError
+from tokenmill.errors import FixScope, JobError, StorageError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.capabilities import FreezesCode, HasSite
 from tokenmill.executors.backends.torchrun import TorchrunExecutor
@@ -191,7 +191,7 @@ def _warn_of_notifications(telling: NotifyOptions, manner: RunMode, executor: Ex
 def _print_outlook(recipe: Recipe, estimates: Mapping[str, JobEstimate], output: Output) -> None:
     for name, estimate in estimates.items():
         if line := estimate.problem or estimate.summary:
-            print(f"{name}: {line}", file=sys.stderr)
+            print(f"{name}: {FixScope(job=name).render(line)}", file=sys.stderr)
     sys.stderr.writelines(f"{line}\n" for line in describe_task_limits(recipe))
     if recipe.budget and not (output.quiet or output.json):
         with stdout_to_stderr():

@@ -11,7 +11,7 @@ import typer
 from tokenmill import config, recipes, storage
 from tokenmill.api.options import print_warning
 from tokenmill.checkpoint_index import list_steps
-from tokenmill.errors import ConfigError, InputError, TokenmillError
+from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.evaluation.grading.sandbox_warnings import check_sandboxes
 from tokenmill.executors.backends.capabilities import ChecksRequests
 from tokenmill.executors.graph import Node, lay_out, source_of
@@ -416,7 +416,7 @@ def plain_estimates(found: Mapping[str, JobEstimate]) -> dict[str, Any]:
 
 
 def _problem(name: str, predicted: JobEstimate) -> str:
-    return predicted.problem.replace("jobs.JOB.", f"jobs.{name}.")
+    return FixScope(job=name).render(predicted.problem)
 
 
 def print_estimates(found: Mapping[str, JobEstimate]) -> None:
@@ -429,7 +429,7 @@ def print_estimates(found: Mapping[str, JobEstimate]) -> None:
             print(f"\n{', '.join(names)}: {table.title}\n")
             print_table(table.columns, table.rows)
         if problem:
-            print(f"\n{', '.join(names)}: {problem.replace('jobs.JOB.', f'jobs.{names[0]}.')}")
+            print(f"\n{', '.join(names)}: {FixScope(job=names[0]).render(problem)}")
 
 
 def check_estimates(found: Mapping[str, JobEstimate]) -> None:
@@ -441,11 +441,13 @@ def check_estimates(found: Mapping[str, JobEstimate]) -> None:
     for name, predicted in found.items():
         if error := predicted.error:
             where = ": ".join(filter(None, (f"job {name}", error.where)))
-            fix = error.fix.replace("jobs.JOB.", f"jobs.{name}.")
+            fix = FixScope(job=name).render(error.fix)
             raise ConfigError(error.what, where=where, expected=error.expected, got=error.got, fix=fix)
         if predicted.problem and predicted.is_certain:
             raise ConfigError(
-                "a job cannot run with its parallel layout", where=f"job {name}", got=predicted.problem
+                "a job cannot run with its parallel layout",
+                where=f"job {name}",
+                got=_problem(name, predicted),
             )
 
 

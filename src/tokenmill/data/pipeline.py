@@ -53,7 +53,7 @@ from tokenmill.data.selection.upsample import Upsample, UpsampleConfig
 from tokenmill.data.text.prose import CONTENT_KINDS, KINDS_KEY
 from tokenmill.data.trained.encoder_files import PACKAGES
 from tokenmill.data.writers import PortWriter, WriterConfig
-from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
+from tokenmill.errors import ConfigError, FixScope, FormatError, InputError, TokenmillError
 from tokenmill.executors.documents.watch import shorten
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.workload import workload
@@ -202,7 +202,7 @@ def _block(config: BlockConfig | CustomBlock, index: int, task: Task, keep_struc
         else:
             block = BLOCKS.get(type(config), block_of)(resolved)
     except TokenmillError as error:
-        error.fill("blocks.N.", f"blocks.{index}.")
+        error.scope_fix(FixScope(block=index))
         raise
     if keep_structure:
         block = keeping_structure(block, resolved)

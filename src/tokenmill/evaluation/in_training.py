@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 import torch
 
 from tokenmill.checkpoint import State
-from tokenmill.errors import ConfigError, InputError, TokenmillError
+from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.evaluation.backend import EvaluationRanks, ModelBackend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.evaluator import check_questions, make_header, make_task_manager, read_items
@@ -111,7 +111,7 @@ def run(config: InTrainingConfig, task: Task) -> None:
     try:
         train(config.trainer, task, hook=hook)
     except TokenmillError as error:
-        error.fill("jobs.JOB.config.", "jobs.JOB.config.trainer.")
+        error.scope_fix(FixScope(section="trainer"))
         raise
     if task.rank == 0:
         StepResults(task).write_outputs()

@@ -23,7 +23,7 @@ from typing import Any
 import tokenmill
 from tokenmill import storage, values
 from tokenmill.allowed_code import allow_imports
-from tokenmill.errors import ConfigError, GangError, StorageError, TokenmillError
+from tokenmill.errors import ConfigError, FixScope, GangError, StorageError, TokenmillError
 from tokenmill.executors.documents.attempts import record_search_step, watch_documents
 from tokenmill.executors.documents.watch import DocumentWatch, SearchStep
 from tokenmill.executors.evidence.records import (
@@ -343,7 +343,7 @@ def _call(
         if isinstance(raised, ModuleNotFoundError) and raised.name:
             raised = values.missing_package(raised.name, task.job.entry)
         if isinstance(raised, TokenmillError):
-            raised.fill("jobs.JOB.", f"jobs.{task.job.name}.")
+            raised.scope_fix(FixScope(job=task.job.name))
         task.log.error("%s", traceback.format_exc())
         # after a commit the outputs must stay, whatever failed
         winner = _winner(folder, task)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.errors import ConfigError, FixScope, TokenmillError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.config_checks import check_quantisable
 from tokenmill.models.continued import REQUIRED_SIZES, changed_model, continued_model
@@ -192,7 +192,7 @@ def naming_job(job: str) -> Iterator[None]:
         yield
     except TokenmillError as error:
         where = f"job {job}: {error.where}"
-        fix = error.fix.replace("jobs.JOB.", f"jobs.{job}.")
+        fix = FixScope(job=job).render(error.fix)
         raise type(error)(error.what, where=where, expected=error.expected, got=error.got, fix=fix) from error
 
 

@@ -16,7 +16,7 @@ from typing import Any, Literal
 
 from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
-from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
+from tokenmill.errors import ConfigError, FixScope, FormatError, InputError, TokenmillError
 from tokenmill.executors.job import Job, Task
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.estimate import (
@@ -219,7 +219,7 @@ def run(config: ContinuedConfig, task: Task) -> None:
             _report_choice(trainer, task)
         train(trainer, task)
     except TokenmillError as error:
-        error.fill("jobs.JOB.config.", "jobs.JOB.config.trainer.")
+        error.scope_fix(FixScope(section="trainer"))
         raise
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from tokenmill.data.text_index import TextShard
 from tokenmill.data.tokenize import load_tokenizer
-from tokenmill.errors import InputError, TokenmillError
+from tokenmill.errors import FixScope, InputError, TokenmillError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker, continues, estimator
 from tokenmill.executors.ports import Ports, ports, role
@@ -90,5 +90,5 @@ def run(config: OnTheFlyConfig, task: Task) -> None:
     try:
         train(sized_unless_begun(config.trainer, task), task, opener=opener)
     except TokenmillError as error:
-        error.fill("jobs.JOB.config.", "jobs.JOB.config.trainer.")
+        error.scope_fix(FixScope(section="trainer"))
         raise

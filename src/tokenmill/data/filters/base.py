@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from tokenmill.data.document import Document
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.errors import TokenmillError
+from tokenmill.errors import FixScope, TokenmillError
 from tokenmill.executors.documents.faults import DocumentFault
 from tokenmill.telemetry import Counters
 
@@ -90,7 +90,7 @@ class Block:
                 document = next(outputs, None)
             except TokenmillError as error:
                 if self.position is not None:  # the block that raised it comes first and fills in N
-                    error.fill("blocks.N.", f"blocks.{self.position}.")
+                    error.scope_fix(FixScope(block=self.position))
                 raise
             tally.seconds += time.thread_time() - started
             if document is None:

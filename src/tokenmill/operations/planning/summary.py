@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from tokenmill.errors import SubmissionError
+from tokenmill.errors import FixScope, SubmissionError
 from tokenmill.executors.backends.capabilities import FreezesCode, HasSite
 from tokenmill.executors.backends.gpus import GpuPool
 from tokenmill.executors.control.preview import JobPreview
@@ -170,7 +170,7 @@ def _list_problems(estimates: Mapping[str, JobEstimate]) -> list[str]:
     lines = []
     for problem, (first, *others) in by_problem.items():
         more = f" and {len(others)} more" if others else ""
-        text = problem.replace("jobs.JOB.", f"jobs.{first}.").replace("layouts above", "layouts in --details")
+        text = FixScope(job=first).render(problem).replace("layouts above", "layouts in --details")
         lines.append(f"{first}{more}: {text}")
     return lines
 

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import unquote
 
+from tokenmill.errors import FixScope
 from tokenmill.html.units import counted
 from tokenmill.telemetry import Report
 
@@ -46,7 +47,7 @@ def protection_figures(job: str, counters: Mapping[str, float], *, is_complete: 
         documents = counted(total, "document")
         if is_complete and count >= total:
             text = f"The block {block} had nothing to judge, and kept {documents} unchecked: {cause}. {fix}"
-            warnings.append(text.replace("jobs.JOB.", f"jobs.{job}.").strip())
+            warnings.append(FixScope(job=job).render(text).strip())
         else:
             notes.append(f"The block {block} kept {int(count):,} of {documents} unchecked: {cause}.")
     report = Report()
