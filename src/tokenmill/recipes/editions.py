@@ -16,6 +16,7 @@ from tokenmill import storage
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.record.fields import EDITION
 from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
+from tokenmill.recipes.keys.block_defaults import find_new_defaults
 
 __all__ = ["EDITION", "file_of_edition", "has_new_defaults", "write_new_defaults"]
 
@@ -39,9 +40,7 @@ def write_new_defaults(draft: RecipeDraft) -> RecipeDraft:
         if not isinstance(config := job.get("config"), Mapping):
             continue
         if _find_versioned(config):
-            blocks = [
-                {"version": 2, **block} if _is_versioned(block) else block for block in config["blocks"]
-            ]
+            blocks = [_with_new_defaults(block) for block in config["blocks"]]
             config = {**config, "blocks": blocks}
         if job.get("entry") == _TOKENIZE and config.get("by_source"):
             source = draft.inputs_of(name).get(str(config.get("documents_input", "documents")))
@@ -60,11 +59,9 @@ def has_new_defaults(recipe: Recipe) -> bool:
 
 def _find_versioned(config: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     blocks = config.get("blocks")
-    return list(filter(_is_versioned, blocks)) if isinstance(blocks, list | tuple) else []
+    return list(filter(find_new_defaults, blocks)) if isinstance(blocks, list | tuple) else []
 
 
-def _is_versioned(block: object) -> bool:
-    """Return whether a block is the PII filter or the extractor ``fast``, whose rules have a version."""
-    if not isinstance(block, Mapping):
-        return False
-    return block.get("kind") == "pii" or (block.get("kind"), block.get("extractor")) == ("extract", "fast")
+def _with_new_defaults(block: Any) -> Any:
+    defaults = find_new_defaults(block)
+    return {**defaults, **block} if defaults else block
