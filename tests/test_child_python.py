@@ -55,7 +55,8 @@ def test_every_command_of_the_source_has_a_safe_path():
         ):
             unsafe.add(name)
         has_pool = "ProcessPoolExecutor" in source or ".Pool(" in source
-        if has_pool or source.count(".Process(") > source.count(" start_process("):
+        num_processes = source.count(".Process(") - source.count("psutil.Process(")  # that starts nothing
+        if has_pool or num_processes > source.count(" start_process("):
             spawning.add(name)
     # The second repeats the user's own command line.
     assert unsafe == {"child_python.py", "environment.py"}, "use child_python.python_command"

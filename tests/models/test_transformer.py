@@ -224,10 +224,12 @@ def test_flops_count_the_multiplications(model: Transformer) -> None:
         torch.autograd.backward(model.logits(model(IDS)).sum())
     counted = counter.get_total_flops() / IDS.numel()
     scores = 12 * 3 * 4 * 8 * 9
-    # torch counts the fused attention of a CPU not at all; the rest must agree to the last operation
+    # By its release, torch counts the fused attention of a CPU not at all, or with a seventh product that
+    # recomputes the scores. The rest must agree to the last operation.
     assert counted in (
         pytest.approx(CONFIG.flops_per_token(9) - scores),
         pytest.approx(CONFIG.flops_per_token(9)),
+        pytest.approx(CONFIG.flops_per_token(9) + scores / 6),
     )
 
 

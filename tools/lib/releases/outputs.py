@@ -33,6 +33,8 @@ def compare_outputs(run: Path, right_run: Path) -> list[str]:
         return [f"{right_run} has no outputs to compare with"]
     faults = []
     for name, right in sorted(right_outputs.items()):
+        if name.endswith(".json") and name.removesuffix("json") + "tallies" in outputs:
+            continue  # early releases wrote tallies as JSON; the summary that is merged from them counts
         if name not in outputs:
             if _read(name, right) != []:  # release 0.1 also wrote files without documents
                 faults.append(f"{name} is missing")

@@ -61,6 +61,8 @@ def _find_children(schema: Schema, value: Any, definitions: Schema) -> dict[str,
     """Return the schema and the value of each key directly below a value."""
     choices = [definitions.get(referred_name(each), each) for each in list_members(schema)]
     if isinstance(value, list):
+        if not any("array" in each.get("type", "array") for each in choices):
+            return {}  # a list is a mistake here
         items: Schema = next((each["items"] for each in choices if isinstance(each.get("items"), dict)), {})
         return {name: (items, item) for name, item in _name_items(value).items()}
     if not isinstance(value, Mapping) and value not in (ABSENT, None):
