@@ -25,8 +25,12 @@ def list_outputs(run: Path) -> dict[str, Path]:
     }
 
 
-def compare_outputs(run: Path, right_run: Path) -> list[str]:
-    """Return the outputs of the right run that the other one lacks, or has with another content."""
+def compare_outputs(run: Path, right_run: Path, changed_formats: tuple[str, ...] = ()) -> list[str]:
+    """Return the outputs of the right run that the other one lacks, or has with another content.
+
+    Files with the suffixes ``changed_formats`` must only exist; the results of the jobs that read them count.
+    """
+    uncompared = _GROWN_FORMATS + changed_formats
     outputs = list_outputs(run)
     right_outputs = list_outputs(right_run)
     if not right_outputs:
@@ -38,7 +42,7 @@ def compare_outputs(run: Path, right_run: Path) -> list[str]:
         if name not in outputs:
             if _read(name, right) != []:  # release 0.1 also wrote files without documents
                 faults.append(f"{name} is missing")
-        elif not name.endswith(_GROWN_FORMATS) and outputs[name].read_bytes() != right.read_bytes():
+        elif not name.endswith(uncompared) and outputs[name].read_bytes() != right.read_bytes():
             faults += find_differences(_read(name, outputs[name]), _read(name, right), name)[:3]
     return faults
 

@@ -46,17 +46,20 @@ def check() -> dict[str, list[str]]:
     if routes := json.loads(Path("write.json").read_text()):
         offered = list_routes(RUN)
         faults |= {route: [] if route in offered else ["is gone"] for route in routes}
+    refused = json.loads(Path("refused.json").read_text())
+    # A release whose jobs are refused had another rule for normalizing text, which these files record.
+    changed_formats = (".table", ".suffixes") if refused else ()
     written: list[str] = []
     _before_records(lambda job, record: written.append(f"jobs/{job}/{record}"))
     for job in _list_jobs(COMPLETE):
         written.clear()
         _restore(STOPPED / job)
-        if job.rpartition("-")[0] in json.loads(Path("refused.json").read_text()):
+        if job.rpartition("-")[0] in refused:
             faults[f"refused in {job}"] = _expect_refusal()
             continue
         run_command(*_RESUME)
         repeated = [f"{record} was made again" for record in written if (STOPPED / job / record).exists()]
-        faults[f"resumed in {job}"] = repeated + compare_outputs(RUN, COMPLETE)
+        faults[f"resumed in {job}"] = repeated + compare_outputs(RUN, COMPLETE, changed_formats)
     return faults
 
 
