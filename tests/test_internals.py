@@ -21,6 +21,7 @@ from tokenmill.kernels import adamw, attention, attention_cuda, swiglu
 from tokenmill.kernels.matmuls import fp8
 from tokenmill.native.compiling import ForkingCache
 from tokenmill.parallel import collectives, linear, unit_passes
+from tokenmill.tokens.tokenizer import tokenizers_package
 from tokenmill.training import compute_settings, recompute
 from tokenmill.training.optimization import clipping, parameter_update
 from tokenmill.training.tracking import clients
@@ -222,3 +223,10 @@ def test_an_error_names_what_is_missing_and_the_pinned_release(name, take_away):
         REQUIRED[name]()
     pin = re.search(r"\w+==[\d.]+", caught.value.fix)[0].replace("_", "-")
     assert pin in (Path(__file__).parents[1] / "constraints.txt").read_text().splitlines()
+
+
+def test_tokenizers_without_trainers_name_the_release_to_install(monkeypatch):
+    monkeypatch.setitem(sys.modules, "tokenizers", types.ModuleType("tokenizers"))
+    monkeypatch.setitem(sys.modules, "tokenizers.trainers", None)
+    with pytest.raises(VersionError, match="tokenizers==0"):
+        tokenizers_package()

@@ -19,6 +19,7 @@ __all__: list[str] = []
 TESTED_VERSIONS = {
     "lm_eval": "0.4.13",
     "numba": "0.68.1",
+    "tokenizers": "0.23.*",
     "torch": "2.13.0",
     "trackio": "0.47.*",
 }

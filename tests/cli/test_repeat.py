@@ -114,7 +114,9 @@ def test_a_moved_run_is_repeated_without_its_module_recipe_and_input(executor, p
     assert not Path("copy-repeat").exists()
     for _ in range(2):
         shown = json.loads(mill(f"repeat copy --json --executor {executor}").stdout)
-        assert shown["results"] == [{"name": "second.text", "num_files": 1, "different": []}]
+        assert shown["results"] == [
+            {"name": "second.text", "num_files": 1, "has_weights": False, "different": []}
+        ]
     assert "first.text" in mill("repeat copy --run-dir whole --set inputs.text=moved.txt").stdout
     assert read_result("copy-repeat") == read_result("whole") == "in++"
     assert read_files("copy") == before
@@ -154,6 +156,14 @@ def test_other_inputs_versions_and_results_are_reported(monkeypatch, caplog):
     assert "inputs.text is not what the run has read" in caplog.text
 
 
+def test_a_sentence_says_whether_the_weights_are_the_same(package):
+    (package / "entry.py").write_text(ENTRY.replace("a.txt", "a.safetensors"))
+    mill("run mine.yaml --run-dir run")
+    assert "second.text are bitwise the same" in mill("repeat run").stdout
+    Path("in.txt").write_text("other")
+    assert "second.text DIFFER" in mill("repeat run --run-dir other").stdout
+
+
 def test_a_private_module_stays_private(package, tmp_path):
     (package / "entry.py").chmod(0o600)
     mill("run mine.yaml --run-dir run")
@@ -190,7 +200,7 @@ def test_refusals():
         "--run-dir code": "holds no repetition",
         "--set jobs.first.config.address=a": "only the places of inputs",
         "--set inputs.txt=a": "unknown input",
-        "--reuse third": "unknown complete job",
+        "--reuse third": "unknown finished job",
         "--reuse first --reuse second": "no job is left",
     }.items():
         assert message in mill(f"repeat run {options}", 1).output

@@ -96,7 +96,7 @@ def test_every_extra_but_four_is_in_the_larger_one(checkout: Path) -> None:
     assert {*extras, "all", "remote", "spacy", "harness", "encoders"} == set(project["optional-dependencies"])
 
 
-def test_the_pins_satisfy_the_project_and_no_library_has_an_upper_bound() -> None:
+def test_the_pins_satisfy_the_project_and_only_tokenizers_has_an_upper_bound() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     lines = (ROOT / "constraints.txt").read_text().splitlines()
     pairs = [line.split("==") for line in lines if "==" in line and "#" not in line]
@@ -105,7 +105,10 @@ def test_the_pins_satisfy_the_project_and_no_library_has_an_upper_bound() -> Non
         for requirement in map(Requirement, group):
             if pin := pins.get(canonicalize_name(requirement.name)):
                 assert pin in requirement.specifier, requirement
-            assert {each.operator for each in requirement.specifier} <= {">=", "!="}, requirement
+            if requirement.name == "tokenizers":  # no suite meets 1.0, since transformers holds it back
+                assert "1.0.1" not in requirement.specifier
+            else:
+                assert {each.operator for each in requirement.specifier} <= {">=", "!="}, requirement
 
 
 def test_pip_takes_over_if_uv_fails(checkout: Path) -> None:

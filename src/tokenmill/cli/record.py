@@ -68,7 +68,10 @@ def _list_choices(found: RunRecord) -> list[tuple[str, str]]:
     return [
         ("edition", str(found.choices.edition)),
         *((f"inputs.{name}", path) for name, path in found.choices.shipped_inputs.items()),
-        ("without robots.txt", ", ".join(found.choices.without_robots)),
+        (
+            "no robots.txt check in",
+            ", ".join(name.rpartition("-")[0] for name in found.choices.without_robots),
+        ),
     ]
 
 

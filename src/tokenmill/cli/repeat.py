@@ -1,6 +1,7 @@
 """``tokenmill repeat``."""
 
 import sys
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import Annotated
 
@@ -78,6 +79,15 @@ def repeat(
         _show_comparison(run_url, new_url, output)
 
 
+def _judge_weights(ports: Sequence[repeating.RepeatedPort]) -> Iterator[str]:
+    if any(port.different and not port.has_weights for port in ports):
+        yield "Files that hold times or paths, such as metrics.jsonl, always differ."
+    for port in ports:
+        if port.has_weights:
+            verdict = "DIFFER from the original's" if port.different else "are bitwise the same"
+            yield f"The weights of {port.name} {verdict}."
+
+
 def _show_comparison(run_url: str, new_url: str, output: Output) -> None:
     ports = repeating.compare_results(run_url, new_url)
 
@@ -87,6 +97,7 @@ def _show_comparison(run_url: str, new_url: str, output: Output) -> None:
         ]
         if rows:
             print_table(["result", "files", "different"], rows)
+            print(*_judge_weights(ports), sep="\n")
         else:
             print("no job is complete in both runs yet; the same command compares them later")
         print(f"\nnew run: {new_url}")

@@ -142,7 +142,7 @@ def _choose_reused(
     complete = [name for name, folder in folders.items() if has_manifest(folder.url)]
     for name in asked:
         if name not in complete:
-            raise config.unknown("complete job", name, complete, "--reuse")
+            raise config.unknown("finished job", name, complete, "--reuse")
     missing = {name: url for name, urls in recipe.inputs.items() for url in urls if _is_missing(recipe, url)}
     reasons = {}
     for job in recipe.in_order():

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
+from tokenmill.internals import require_internal
 from tokenmill.object_store.git_lfs import refuse_pointer
 from tokenmill.tokens.engine import Encoded, FastEngine, has_huge_word, is_fast_safe
 from tokenmill.tokens.engine.windows import encode_in_windows, encode_texts
@@ -59,6 +60,7 @@ def tokenizers_package() -> Any:
         import tokenizers
     except ImportError as error:
         raise MissingExtraError.of("tokenizers", "data", "tokens.tokenizer") from error
+    require_internal("tokenizers.trainers", "tokens.tokenizer")  # release 1.0 lacks it, and much else
     return tokenizers
 
 

@@ -144,6 +144,7 @@ class RepeatedPort:
     name: str
     """``job.port``."""
     num_files: int
+    has_weights: bool
     different: tuple[str, ...]
     """Files that have another checksum, or that only one run has."""
 
@@ -155,9 +156,12 @@ def compare_results(run_url: str, new_url: str) -> list[RepeatedPort]:
     for port, files in _read_checksums(new_url).items():
         if port in before:
             names = sorted({*files, *before[port]})
-            names = [name for name in names if name.endswith(".safetensors")] or names
+            weights = [name for name in names if name.endswith(".safetensors")]
+            names = weights or names
             different = tuple(name for name in names if files.get(name) != before[port].get(name))
-            ports.append(RepeatedPort(name=port, num_files=len(names), different=different))
+            ports.append(
+                RepeatedPort(name=port, num_files=len(names), different=different, has_weights=bool(weights))
+            )
     return ports
 
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import tokenmill
-from tokenmill import storage
+from tokenmill import storage, system
 from tokenmill.code_digests import MAIN
 from tokenmill.commit import find_commit
 from tokenmill.errors import InputError, StorageError
@@ -39,7 +39,7 @@ def describe_installation() -> RunSoftware:
         since=time.time(),
         release=tokenmill.__version__,
         commit=_find_loaded_commit(),
-        platform=f"{sys.platform} {os.uname().machine}",
+        platform=f"{sys.platform} {os.uname().machine}, {system.read_processor_name()}",
         packages=installed_versions(),
     )
 
