@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 import pytest
+import yaml
 
 from tokenmill import config
 from tokenmill.differences import find_differences
@@ -361,3 +362,7 @@ def test_a_config_does_not_differ_from_its_stored_copy() -> None:
         "seed": (1, True),
         "lora": ("nothing", None),
     }
+
+
+def test_overrides_can_be_written_as_yaml():
+    assert yaml.safe_dump([config.Override.parse("a=1")]) == "- a=1\n"

@@ -279,6 +279,11 @@ class Override(str):
         return Override(self.path, self.value, self.value_text, is_merge)
 
 
+# Programs may write the overrides that they get into YAML, which refuses unknown subclasses of str.
+yaml.SafeDumper.add_representer(Override, lambda dumper, text: dumper.represent_str(str(text)))
+yaml.Dumper.add_representer(Override, lambda dumper, text: dumper.represent_str(str(text)))
+
+
 def parse_overrides(overrides: Iterable[str] | None) -> list[Override]:
     """Parse those overrides that are still text; the errors are those of ``Override.parse``."""
     return [Override.parse(each) for each in overrides or ()]

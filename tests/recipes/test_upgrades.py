@@ -162,3 +162,11 @@ def test_a_recorded_run_does_not_take_a_set_value_for_an_old_default(command):
     chosen = ["inputs.url_lists=old/configs/data/url_lists", "jobs.clean.config.blocks.pii.version=1"]
     begun = record("copy.yaml", [*command, *chosen])
     assert again("copy.yaml", command) == again("copy.yaml", command, "other") != begun
+
+
+def test_a_command_without_versioned_blocks_does_not_settle_the_edition(command):
+    job = "{entry: tokenmill.data.pipeline.run, inputs: {documents: texts}, config: {blocks: [{kind: pii}]}}"
+    Path("mine.yaml").write_text(f"name: mine\ninputs: {{texts: in.jsonl}}\njobs: {{clean: {job}}}")
+    begun = begin("mine.yaml", [])
+    record("mine.yaml", ["jobs.clean.config.blocks=[]"])
+    assert again("mine.yaml", []) == begun != again("mine.yaml", [], "other")

@@ -17,6 +17,7 @@ from tokenmill.errors import IdentityError
 from tokenmill.executors.control.controller import check_kind, hand_over, with_standby
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.record.files import locate_run_file
+from tokenmill.executors.record.repeating import use_repeated_modules
 from tokenmill.executors.run_state import driver_of, read_run
 
 __all__: list[str] = []
@@ -45,7 +46,8 @@ def drive(
         check_kind("gate", executor)
         leave_run(run_dir, controller, executor)
         return
-    loaded = recipes.recipe_of_run(run["recipe"], locate_run_file(run_dir))
+    with use_repeated_modules(run_dir):
+        loaded = recipes.recipe_of_run(run["recipe"], locate_run_file(run_dir))
     is_ending = False
 
     def on_time_limit(signum: int, frame: FrameType | None) -> None:
@@ -57,7 +59,7 @@ def drive(
     work = DriverArguments(
         recipe=loaded, executor=executor, detach=controller == "gate", relay=lambda: is_ending
     )
-    with with_standby(run_dir, controller, executor, variable("SLURM_JOB_ID")):
+    with use_repeated_modules(run_dir), with_standby(run_dir, controller, executor, variable("SLURM_JOB_ID")):
         try:
             drive_run(work, run_dir, placement, load_notify_options(run_dir, telling), output)
         except IdentityError:

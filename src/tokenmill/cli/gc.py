@@ -15,6 +15,7 @@ from tokenmill.executors.quota.intermediates import with_release
 from tokenmill.executors.quota.release import ReleasedPort, release_ports
 from tokenmill.executors.quota.removal import LeftFile, collect_left
 from tokenmill.executors.record.files import locate_run_file
+from tokenmill.executors.record.repeating import use_repeated_modules
 from tokenmill.executors.run_state import folders_of, read_run
 from tokenmill.html import units
 from tokenmill.operations.gc import gc as collect
@@ -44,8 +45,9 @@ def gc(
     with collect_left() as left:
         if release:  # first: under a full quota it makes room for the archives
             confirm_run(run_dir)  # the entries are imported
-            jobs = with_release(recipes.recipe_of_run(run["recipe"], locate_run_file(run_dir))).jobs
-            released = release_ports(run_dir, jobs, dry_run=dry_run)
+            with use_repeated_modules(run_dir):
+                jobs = with_release(recipes.recipe_of_run(run["recipe"], locate_run_file(run_dir))).jobs
+                released = release_ports(run_dir, jobs, dry_run=dry_run)
             for each in () if dry_run else released:
                 folders_of(run_dir)[each.job].upgrade()
         orphans = collect(run_dir, executor, dry_run=dry_run)

@@ -8,12 +8,14 @@ from tokenmill import storage
 from tokenmill.api.placement import redactor_of
 from tokenmill.api.saved_command import read_command
 from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.config import parse_overrides
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.changes import describe_changes
 from tokenmill.executors.record.fields import RunRecord, RunSoftware
 from tokenmill.executors.record.software import MAIN_PACKAGES, locate_archive, read_task_packages
 from tokenmill.executors.record.stored import read_record
 from tokenmill.executors.run_state import read_run
+from tokenmill.executors.secrets.declared import build_redactor
 from tokenmill.operations.tables import print_table
 from tokenmill.values import plain
 
@@ -58,7 +60,10 @@ def _describe_command(run_url: str) -> str:
             saved.recipe,
             *(word for each in saved.overrides for word in ("--set", each)),
         ]
-        return shlex.join(map(redactor_of(run_url).text, words))
+        # The run no longer declares the secrets of a value that a later override has replaced.
+        values = [saved.recipe, *(each.value for each in parse_overrides(saved.overrides))]
+        redactor = redactor_of(run_url) | build_redactor(values, {}, ())
+        return shlex.join(map(redactor.text, words))
     return ""
 
 

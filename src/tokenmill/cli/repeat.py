@@ -15,7 +15,7 @@ from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config import parse_overrides
 from tokenmill.executors.changes import describe_changes
-from tokenmill.executors.control.trust import confirm_run
+from tokenmill.executors.control.trust import confirm_run, confirm_stored_modules
 from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.executors.record import repeating
 from tokenmill.executors.secrets.declared import run_redactor
@@ -60,6 +60,7 @@ def repeat(
     hide_in_streams(run_redactor(run_url).text)
     repeating.refuse_used_folder(run_url, new_url)
     software = repeating.choose_software(run_url)
+    confirm_stored_modules(run_url, list(software.modules))
     if not manner.dry_run:
         confirm_run(new_url)
         repeating.begin_repetition(run_url, new_url)

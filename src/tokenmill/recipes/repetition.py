@@ -31,6 +31,7 @@ __all__: list[str] = []
 
 _TRAININGS = ("pretraining", "sft", "dpo", "reinforcement")
 """Roles that are reused only on request: a repetition without them would prove nothing."""
+_PUBLISH = "tokenmill.data.publishing.jobs.run_publish"
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -78,13 +79,14 @@ def _read_places(recipe: Recipe, overrides: Sequence[config.Override]) -> dict[s
     places = {}
     for override in overrides:
         name = override.path[-1]
+        is_input = override.path == ("inputs", name) or (len(override.path) == 1 and name in recipe.inputs)
         paths = override.value if isinstance(override.value, list) else [override.value]
-        if override.path != ("inputs", name) or not all(isinstance(path, str) for path in paths):
+        if not is_input or not all(isinstance(path, str) for path in paths):
             raise ConfigError(
                 "a repetition changes only the places of inputs",
                 where=override.origin,
                 expected="inputs.NAME=PATH",
-                fix=f"to change a value of a run: tokenmill resume RUN {override.option}",
+                fix=f"repeat it unchanged; then tokenmill resume NEW_RUN {override.option}",
             )
         if not recipe.inputs.get(name):
             raise config.unknown(
@@ -151,6 +153,8 @@ def _choose_reused(
         option = f"--set {shlex.quote(f'inputs.{lacked}=PATH')}"
         if job.name in asked:
             reasons[job.name] = "--reuse names it"
+        elif job.entry == _PUBLISH:
+            reasons[job.name] = "it would replace the published data set"
         elif role == "size" and job.name in complete:
             reasons[job.name] = "the size of a model may follow from the speed of the machine"
         elif lacked and job.name in complete and role not in _TRAININGS:

@@ -79,6 +79,8 @@ def _parse_rows(output: str) -> list[Row]:
 
 
 def _depends_on_time(entry: Entry, row: Row) -> bool:
+    if row.get("problems") or row.get("at_most") == 0:  # a wrong result, whatever time it took
+        return False
     if entry.timed and re.search(entry.timed, label_row(row)):
         return True
     if entry.is_modelled or not _TIME_UNIT.search(row.get("unit", "")) or checked_value(row) is None:

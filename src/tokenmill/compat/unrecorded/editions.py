@@ -63,9 +63,10 @@ def guess_choices(
     has_other_files = file_of_edition(url, 1) != url
     if last is None and not has_other_files:
         return RunChoices(), False  # loading it reports the error
-    if last and last.folders.issubset(earlier_jobs):
-        return last.choices, True
     if last and not has_other_files and not last.has_new_defaults:
+        # Every edition gives these jobs, so they say nothing about any others that the folder has.
+        return last.choices, last.folders.issuperset(earlier_jobs)
+    if last and last.folders.issubset(earlier_jobs):
         return last.choices, True
     candidates = [last] if last else []
     for edition in reversed(range(1, _LAST_EDITION)):

@@ -101,6 +101,23 @@ def confirm_run(run_url: str) -> None:
     scope.confirmed.add(str(run))
 
 
+def confirm_stored_modules(run_url: str, modules: Sequence[str]) -> None:
+    """Ask before modules are imported from an object store, which does not say who wrote them.
+
+    Raises:
+        IdentityError: the user has not agreed, or cannot be asked.
+    """
+    scope = _scope.get() or _Scope()
+    if storage.is_local(run_url) or not modules or scope.is_trusted:
+        return
+    notice = f"warning: whoever can write to the store may have changed the modules: {_abridge(modules)!a}"
+    print(notice, file=unfiltered(sys.stderr), flush=True)
+    if not (_is_at_terminal() and _ask(notice)):
+        raise IdentityError(
+            "the run is not trusted, and nothing was done", where=run_url, fix=f"add {TRUST_OPTION}"
+        )
+
+
 def _stat_records(run: Path) -> Iterator[tuple[str, os.stat_result]]:
     """Yield the files and folders that decide what is run; of a link, the link and its target."""
     paths = [run / name for name in _RECORDS]

@@ -32,7 +32,9 @@ class AttemptFailure:
     names_rank: bool = False
     """Whether the message names the ranks at fault."""
     suggests_override: bool = False
-    """Whether the fix has an option that ``resume`` does not take."""
+    """Whether the fix shows a ``--set``. It only chooses the words of the last hint, which points there."""
+    error_place: str = ""
+    """The error's ``where``, such as a file with a position in it."""
 
     @classmethod
     def from_error(cls, error: BaseException, redact: Callable[[str], str] = str) -> Self:
@@ -49,6 +51,7 @@ class AttemptFailure:
             is_peer_loss=type(error) in (GangError, StartError),
             names_rank=own.names_rank,
             suggests_override="--set" in own.fix,
+            error_place=redact(own.where),
         )
 
     @classmethod

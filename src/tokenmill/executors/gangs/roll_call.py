@@ -78,7 +78,9 @@ def call_roll(
     own: dict[str, Any] = {"rank": task.rank, "world_size": task.world_size, "identity": identity}
     own |= {"tokenmill": tokenmill.__version__, "host": socket.gethostname(), "pid": os.getpid()}
     # Read anew: ranks that outlive a job, as those of torchrun, would else keep digests from different times.
-    own |= {"code_digest": read_code_digest(), "installation": installation_id()}
+    # One rank of a node does it, since it opens every source file.
+    own["code_digest"] = read_code_digest() if task.rank == 0 or task.local_rank == 0 else ""
+    own["installation"] = installation_id()
     own["time"] = clock()
     if not task.publish(f"here-{task.rank}", own):
         raise _duplicate_rank_error(task, own)
@@ -192,6 +194,8 @@ def _check(task: Task, own: Mapping[str, Any], ranks: Mapping[int, Mapping[str, 
 
 
 def _agree(own: Mapping[str, Any], other: Mapping[str, Any], key: str) -> bool:
+    if key == "code_digest" and other.get(key) == "":
+        return True  # the first rank of its node answers for it
     if key == "code_digest" and all(other.get(name) == own[name] for name in ("host", "installation")):
         return True  # both have read the same files, perhaps during an edit
     return bool(other.get(key) == own[key])

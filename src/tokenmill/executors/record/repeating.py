@@ -81,6 +81,10 @@ def begin_repetition(run_url: str, new_url: str) -> None:
     """Give a new folder its record, and the versions of the remote inputs that the run has read."""
     choices = read_record(run_url).choices
     record = RunRecord(repeats=run_url, choices=choices and RunChoices(edition=choices.edition))
+    if storage.is_local(run_url) and storage.is_local(new_url):
+        mode = storage.local_path(run_url).stat().st_mode & 0o777 | 0o700
+        with contextlib.suppress(OSError):  # the next call reports a folder that cannot be made
+            os.makedirs(storage.local_path(new_url), mode)  # a private run's repetition is private too
     storage.share_with_group(new_url)
     write_record(new_url, record, is_first=True)
     for name in storage.list_names(storage.join(run_url, "inputs")):

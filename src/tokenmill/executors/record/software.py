@@ -3,6 +3,7 @@
 import functools
 import hashlib
 import io
+import logging
 import os
 import sys
 import time
@@ -17,6 +18,7 @@ from tokenmill import storage, system
 from tokenmill.code_digests import MAIN
 from tokenmill.commit import find_commit
 from tokenmill.errors import InputError, StorageError
+from tokenmill.executors.changes import describe_changes
 from tokenmill.executors.frozen.archives import SourceFile, archive_name, is_private, zip_of
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.packages import installed_versions
@@ -30,6 +32,7 @@ __all__: list[str] = []
 
 MAIN_PACKAGES = ("python", "torch", "triton", "numpy", "numba", "tokenizers", "transformers")
 """The packages that a summary names; the record has all."""
+_log = logging.getLogger("tokenmill.driver")
 _find_loaded_commit = functools.cache(find_commit)  # a later checkout is not what this process runs
 
 
@@ -56,6 +59,9 @@ def record_software(
         private = {name.partition("/")[0] for name, file in files.items() if is_private(file.status)}
         not_stored |= dict.fromkeys(private, "it has a private file, and an object store has no file modes")
         files = {name: file for name, file in files.items() if name.partition("/")[0] not in private}
+        data_files = [name for name in files if not name.endswith(".py")]
+        not_stored |= dict.fromkeys(data_files, "it may hold credentials, so an object store does not get it")
+        files = {name: file for name, file in files.items() if name not in data_files}
     now = replace(
         describe_installation(),
         executor=executor,
@@ -66,7 +72,18 @@ def record_software(
     )
     record = read_record(run_url)
     if record.software[-1:] != (now,):
+        _warn_of_data_files(now, record.software)
         write_record(run_url, replace(record, software=(*record.software, now)))
+
+
+def _warn_of_data_files(now: RunSoftware, earlier: Sequence[RunSoftware]) -> None:
+    known = {name for software in earlier for name in software.modules}
+    names = [name for name in now.modules if not name.endswith(".py") and name not in known]
+    if names:
+        _log.warning(
+            "the run keeps a copy of %s, which your modules name; chmod 600 keeps later copies private",
+            describe_changes(names),
+        )
 
 
 def locate_archive(run_url: str, name: str) -> str:
