@@ -157,3 +157,21 @@ def test_a_wrong_file_is_refused_unless_another_index_has_the_right_one(tmp_path
     local = (tmp_path / "my index").as_uri()
     download(ARCHIVE, tmp_path, {"PIP_INDEX_URL": index.url, "PIP_EXTRA_INDEX_URL": local})
     assert (tmp_path / FILE).read_bytes() == DATA
+
+
+@pytest.mark.parametrize("name", ["PIP_TIMEOUT", "PIP_DEFAULT_TIMEOUT", "UV_HTTP_TIMEOUT"])
+def test_the_timeout_of_an_installer_is_read(name):
+    assert read_index_settings({name: "90"}).timeout_seconds == 90
+
+
+@pytest.mark.parametrize(("status", "num_calls"), [(403, 1), (404, 0)])
+def test_pip_tries_the_same_index_unless_the_file_is_missing(
+    tmp_path, start_index, monkeypatch, status, num_calls
+):
+    index = start_index()
+    index.failures = [status]
+    calls = []
+    monkeypatch.setattr(package_index, "_download_with_pip", lambda *given: calls.append(given[2]))
+    with pytest.raises(InputError):
+        download(ARCHIVE, tmp_path, {"UV_INDEX_URL": index.url})
+    assert [call["PIP_INDEX_URL"] for call in calls] == [index.url] * num_calls

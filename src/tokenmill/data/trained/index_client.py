@@ -9,6 +9,7 @@ import http.client
 import importlib
 import netrc
 import os
+import re
 import shutil
 import ssl
 import urllib.request
@@ -35,7 +36,7 @@ def copy_listed_file(page: str, target: Path, settings: IndexSettings) -> None:
         FileNotFoundError: it lists no such file.
         OSError, HTTPException, ValueError: a request fails, or an address is malformed.
     """
-    proxies = dict.fromkeys(("http", "https"), settings.proxy) if settings.proxy else None
+    proxies = _choose_proxies(page, settings)
     opener = urllib.request.OpenerDirector()
     handlers = [
         urllib.request.ProxyHandler(proxies),
@@ -51,11 +52,23 @@ def copy_listed_file(page: str, target: Path, settings: IndexSettings) -> None:
     for handler in handlers:
         opener.add_handler(handler)
     opener.addheaders = [("User-Agent", "tokenmill"), ("Accept", "text/html, */*;q=0.1")]
-    url = _find_link(opener, without_login(page), target.name)
-    with opener.open(url, timeout=_FILE_TIMEOUT_SECONDS) as response, target.open("wb") as file:
+    seconds = settings.timeout_seconds or _TIMEOUT_SECONDS
+    url = _find_link(opener, without_login(page), target.name, seconds)
+    with opener.open(url, timeout=max(seconds, _FILE_TIMEOUT_SECONDS)) as response, target.open("wb") as file:
         shutil.copyfileobj(response, file)
         if getattr(response, "length", 0):
             raise http.client.IncompleteRead(b"", response.length)
+
+
+def _choose_proxies(page: str, settings: IndexSettings) -> dict[str, str]:
+    proxies = {"all": settings.proxy} if settings.proxy else urllib.request.getproxies()
+    if "all" in proxies:  # urllib ignores ALL_PROXY
+        proxies = dict.fromkeys(("http", "https"), proxies.pop("all")) | proxies
+    address = urlsplit(without_login(page))
+    is_socks = re.match(r"socks\w*://", proxies.get(address.scheme, ""))
+    if is_socks and not urllib.request.proxy_bypass(address.netloc):
+        raise OSError("a SOCKS proxy needs pip and PySocks")
+    return proxies
 
 
 def without_login(url: str) -> str:
@@ -69,7 +82,7 @@ def without_login(url: str) -> str:
     return scheme + separator + host.rpartition("@")[2] + slash + path
 
 
-def _find_link(opener: urllib.request.OpenerDirector, page: str, name: str) -> str:
+def _find_link(opener: urllib.request.OpenerDirector, page: str, name: str, seconds: float) -> str:
     if page.startswith("file:"):
         path = Path(unquote(urlsplit(page).path))
         for file in (path / name, path):
@@ -80,7 +93,7 @@ def _find_link(opener: urllib.request.OpenerDirector, page: str, name: str) -> s
         if not path.exists():
             raise FileNotFoundError("no such file")
         page = path.as_uri()
-    with opener.open(page, timeout=_TIMEOUT_SECONDS) as response:
+    with opener.open(page, timeout=seconds) as response:
         links = _LinkParser(page if page.startswith("file:") else response.url)
         links.feed(response.read().decode(errors="replace"))
     for url in links.urls:

@@ -38,6 +38,8 @@ class IndexSettings:
     certificates: str = ""
     client_certificate: str = ""
     proxy: str = ""
+    timeout_seconds: float = 0.0
+    """Zero if the user has set none."""
 
 
 def read_index_settings(variables: Mapping[str, str]) -> IndexSettings:
@@ -60,6 +62,7 @@ def read_index_settings(variables: Mapping[str, str]) -> IndexSettings:
         certificates=pip.certificates,
         client_certificate=pip.client_certificate or uv.client_certificate,
         proxy=pip.proxy,
+        timeout_seconds=max(pip.timeout_seconds, uv.timeout_seconds),
     )
 
 
@@ -76,6 +79,7 @@ def _read_pip(variables: Mapping[str, str]) -> IndexSettings:
         (name.removeprefix("PIP_"), value) for name, value in variables.items() if name.startswith("PIP_")
     ]
     values = {name.lower().replace("_", "-").removeprefix("--"): value for name, value in pairs if value}
+    timeouts = [values.get(name, "") for name in ("timeout", "default-timeout")]
     indexes = [*values.get("index-url", "").split(), *values.get("extra-index-url", "").split()]
     is_off = _is_true(values.get("no-index"))
     bundle = variables.get("REQUESTS_CA_BUNDLE") or variables.get("CURL_CA_BUNDLE", "")
@@ -87,6 +91,7 @@ def _read_pip(variables: Mapping[str, str]) -> IndexSettings:
         certificates=os.path.expanduser(values.get("cert", bundle)),
         client_certificate=os.path.expanduser(values.get("client-cert", "")),
         proxy=values.get("proxy", ""),
+        timeout_seconds=max(_parse_seconds(text, "pip's timeout") for text in timeouts),
     )
 
 
@@ -133,6 +138,7 @@ def _read_uv(variables: Mapping[str, str]) -> IndexSettings:
         allows_pypi=not is_off and not defaults,
         trusted_hosts=hosts,
         client_certificate=variables.get("SSL_CLIENT_CERT", ""),
+        timeout_seconds=_parse_seconds(variables.get("UV_HTTP_TIMEOUT", ""), "UV_HTTP_TIMEOUT"),
     )
 
 
@@ -214,6 +220,15 @@ def _to_url(place: str, folder: Path = Path()) -> str:
     if "://" in place or place.startswith("file:"):
         return place
     return (folder / os.path.expanduser(place)).absolute().as_uri()
+
+
+def _parse_seconds(text: str, setting: str) -> float:
+    try:
+        return float(text or 0)
+    except ValueError:
+        raise InputError(
+            "a timeout is malformed", where=setting, expected="seconds", got=text, fix=f"set {setting} to 60"
+        ) from None
 
 
 def _is_true(value: object) -> bool:

@@ -57,12 +57,14 @@ def download(archive: Archive, folder: Path, environment: Mapping[str, str] | No
     Raises:
         InputError: no network, no such file, or a wrong checksum.
     """
-    settings = read_index_settings(variables() if environment is None else environment)
+    if environment is None:
+        environment = variables()
+    settings = read_index_settings(environment)
     name = re.sub(r"[-_.]+", "-", archive.package).lower()
     target = folder / archive.file
     problems = []
     wrong_checksum = ""
-    needs_login = False
+    can_pip_help = False
     for page in [*settings.links, *(f"{index.rstrip('/')}/{name}/" for index in settings.indexes)]:
         error = _try_page(page, target, settings)
         if error is None:
@@ -72,13 +74,14 @@ def download(archive: Archive, folder: Path, environment: Mapping[str, str] | No
             wrong_checksum = checksum
         elif isinstance(error, ValueError | http.client.InvalidURL):  # any part of it may be a password
             problems.append("the address of an index or of its proxy is malformed")
+            can_pip_help = True
         else:
             problems.append(f"{without_login(page)}: {error}")
-            needs_login |= isinstance(error, HTTPError) and error.code == HTTPStatus.UNAUTHORIZED
+            can_pip_help |= not _is_missing(error)
         target.unlink(missing_ok=True)
     if wrong_checksum:
         raise _failure(archive, "has a wrong checksum", wrong_checksum, archive.sha256)
-    if not (needs_login and _download_with_pip(archive, folder, environment)):
+    if not (can_pip_help and _download_with_pip(archive, folder, {**environment, **_pip_places(settings)})):
         raise _failure(archive, "could not be downloaded", "; ".join(problems) or "indexes are turned off")
 
 
@@ -101,6 +104,22 @@ def _try_page(page: str, target: Path, settings: IndexSettings) -> Exception | N
         time.sleep(_BACKOFF.pause_seconds(num_tries))
 
 
+def _is_missing(error: Exception) -> bool:
+    if isinstance(error, HTTPError):
+        return error.code in (HTTPStatus.NOT_FOUND, HTTPStatus.GONE)
+    return isinstance(getattr(error, "reason", error), FileNotFoundError)
+
+
+def _pip_places(settings: IndexSettings) -> dict[str, str]:
+    """Return variables that keep pip to the same places; it would ask PyPI if only uv has an index."""
+    return {
+        "PIP_NO_INDEX": "0" if settings.indexes else "1",
+        "PIP_INDEX_URL": " ".join(settings.indexes[:1]),
+        "PIP_EXTRA_INDEX_URL": " ".join(settings.indexes[1:]),
+        "PIP_FIND_LINKS": " ".join(settings.links),
+    }
+
+
 def _is_transient(error: Exception) -> bool:
     if isinstance(error, HTTPError):
         return error.code >= HTTPStatus.INTERNAL_SERVER_ERROR or error.code == HTTPStatus.TOO_MANY_REQUESTS
@@ -109,12 +128,13 @@ def _is_transient(error: Exception) -> bool:
 
 
 def _download_with_pip(archive: Archive, folder: Path, environment: Mapping[str, str] | None) -> bool:
-    """Return whether pip, if there is one, gets an archive: it can also take a login from a keyring."""
+    """Return whether pip, if there is one, gets an archive: it also knows keyrings and SOCKS proxies."""
     requirements = folder / "requirements.txt"
     requirements.write_text(f"{archive.package}=={archive.version} --hash=sha256:{archive.sha256}\n")
     kind = ["--only-binary", ":all:", *WHEEL_PLATFORM] if archive.is_wheel else ["--no-binary", ":all:"]
     command = python_command("-m", "pip", "download", "--quiet", "--no-deps", "--no-build-isolation")
     command += ["--require-hashes", "--dest", str(folder), *kind, "--requirement", str(requirements)]
+    command += ["--retries", "1", "--disable-pip-version-check"]
     done = subprocess.run(
         command, stdin=subprocess.DEVNULL, capture_output=True, env=environment, check=False
     )
