@@ -9,7 +9,7 @@ from setuptools.command.sdist import sdist
 
 __all__ = ["BuildPackage", "BuildSdist"]
 
-_MORE_SOURCES = ("src/tokenmill_build.py", "constraints.txt")
+_MORE_SOURCES = ("src/tokenmill_build.py", "constraints.txt", "CHANGELOG.md", "CITATION.cff")
 
 
 class BuildPackage(build_py):

@@ -149,6 +149,7 @@ def test_a_wheel_from_the_sdist_has_every_file_and_the_commit(tmp_path):
     output(sys.executable, "-c", build.format("sdist"), cwd=source)
     [sdist] = tmp_path.glob("*.tar.gz")
     output("tar", "xf", sdist, cwd=tmp_path)
+    assert {"CHANGELOG.md", "CITATION.cff"} <= {path.name for path in tmp_path.glob("tokenmill-*/*")}
     output(sys.executable, "-c", build.format("wheel"), cwd=str(sdist).removesuffix(".tar.gz"))
     with zipfile.ZipFile(*tmp_path.glob("*.whl")) as wheel:
         names = wheel.namelist()
