@@ -2,6 +2,7 @@
 
 import json
 import re
+import runpy
 import subprocess
 import sys
 
@@ -11,7 +12,7 @@ from lib.rotation.inputs import build_arguments
 from lib.rotation.needs import NEEDS, find_obstacle
 from lib.rotation.parsing import find_error
 from lib.rotation.running import judge, run_program
-from lib.rotation.table import PART_SECONDS, Entry, divide, read_entries
+from lib.rotation.table import PART_SECONDS, SHORT_SECONDS, Entry, divide, read_entries
 
 ENTRIES = read_entries()
 
@@ -25,11 +26,15 @@ def test_the_table_has_every_program(tmp_path):
         build_arguments(entry, tmp_path, None, make=False)
 
 
-def test_every_program_is_in_one_part_of_about_a_minute():
+def test_every_program_is_in_a_part_of_about_a_minute_that_can_fail():
     parts = divide(ENTRIES)
-    assert sorted(entry.name for part in parts for entry in part) == sorted(entry.name for entry in ENTRIES)
+    assert {entry.name for part in parts for entry in part} == {entry.name for entry in ENTRIES}
     for part in parts:
-        assert len(part) == 1 or sum(entry.part_seconds for entry in part) < 1.5 * PART_SECONDS
+        assert any(entry.always_decides for entry in part)
+        assert (
+            sum(entry.part_seconds for entry in part[1:]) <= SHORT_SECONDS
+            or sum(entry.part_seconds for entry in part) < 1.5 * PART_SECONDS
+        )
 
 
 @pytest.mark.slow
@@ -102,3 +107,17 @@ def test_a_known_miss_passes_until_it_gets_worse(capsys, name, work, unit, measu
     assert "known to miss" in capsys.readouterr().out
     assert report(name, [new_row(work, worse, unit, ok=False)]) == 1
     assert report(name, [new_row("another row", measured, unit, ok=False)]) == 1
+
+
+@pytest.mark.parametrize(("on_trial", "expected"), [(False, [1, 2]), (True, [1])])
+def test_a_hang_fails_at_the_second_try_unless_on_trial(tmp_path, on_trial, expected):
+    run_entry = runpy.run_path(str(TOOLS / "rotate"))["run_entry"]
+    factors = []
+
+    def hang(entry, *_, time_factor=1):
+        factors.append(time_factor)
+        return judge(entry, None, "")
+
+    run_entry.__globals__["try_entry"] = hang
+    assert run_entry(Entry(name="x", seconds=1, on_trial=on_trial), tmp_path, None)["ok"] == on_trial
+    assert factors == expected

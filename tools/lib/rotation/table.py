@@ -1,5 +1,6 @@
 """The entries of ``programs.toml``, and their division into parts."""
 
+import itertools
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -9,6 +10,7 @@ PART_SECONDS = 60
 MAX_ROTATED_SECONDS = 120
 """A longer program runs only with --all, or by name."""
 PARSE_SECONDS = 2
+SHORT_SECONDS = 10
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,6 +39,11 @@ class Entry:
         return self.seconds > MAX_ROTATED_SECONDS
 
     @property
+    def always_decides(self) -> bool:
+        """Whether it runs in a part on any machine, and can fail it."""
+        return not (self.on_trial or self.elsewhere or self.is_long or self.all_needs)
+
+    @property
     def part_seconds(self) -> float:
         """Its time in a part in CI, which has no peers."""
         is_skipped = self.elsewhere or self.is_long or "peers" in self.all_needs
@@ -55,4 +62,9 @@ def divide(entries: Sequence[Entry]) -> list[list[Entry]]:
     parts: list[list[Entry]] = [[] for _ in range(max(1, round(total / PART_SECONDS)))]
     for entry in sorted(entries, key=lambda entry: -entry.part_seconds):
         min(parts, key=lambda part: sum(each.part_seconds for each in part)).append(entry)
+    # A part that could not fail repeats a short program of another part.
+    short = [entry for entry in entries if entry.always_decides and entry.seconds <= SHORT_SECONDS]
+    undecided = [part for part in parts if not any(entry.always_decides for entry in part)]
+    for part, entry in zip(undecided, itertools.cycle(short)):
+        part.append(entry)
     return parts
