@@ -13,6 +13,8 @@ from tokenmill.errors import StorageError, VersionError
 from tokenmill.executors.gangs.curve_files import CurveWriter, RowKind, list_curve_files
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.operations.curves.downsampling import choose_points, moving_average
+from tokenmill.operations.curves.figures import find_unit
+from tokenmill.operations.curves.image import draw_metrics
 from tokenmill.operations.curves.reading import CurveReader
 
 
@@ -137,3 +139,23 @@ def test_a_spike_of_one_step_survives(place):
 
 def test_a_huge_value_spoils_only_the_means_around_it():
     assert moving_average(np.array([1e30, 1, 2, 3, 4]), np.array([2, 3]), 3).tolist() == [2, 3]
+
+
+@pytest.mark.parametrize(("end", "steps"), [(0, [2, 4]), (-1, [2, 4]), (None, [1, 2, 3, 4])])
+def test_logged_steps_replace_the_damaged_rows_of_a_complete_job(folder, monkeypatch, end, steps):
+    train(CurveWriter(folder.url, "a", 0), 1, 4)
+    path = Path(list_curve_files(folder.url)[-1])
+    path.write_bytes(path.read_bytes()[:end])
+    Path(folder.at("log")).write_text('{"step": 2, "loss": 1}\n{"step": 4, "loss": 1}\n')
+    manifest = {"outputs": [{"name": "metrics/metrics.jsonl", "path": "log"}]}
+    monkeypatch.setattr(JobFolder, "manifest", lambda _: manifest)
+    reader = CurveReader(folder)
+    assert reader.poll().column("step").tolist() == steps
+    assert reader.poll() is reader.poll()
+
+
+def test_own_terms_and_logged_columns_are_plotted_under_their_names(folder):
+    train(CurveWriter(folder.url, "a", 0), 1, 2)
+    assert find_unit(CurveReader(folder).poll(), "loss/my_term") == "my_term"
+    rows = [{"job": "train", "step": step, "seq_len": 64} for step in (1, 2)]
+    assert "seq len" in draw_metrics({"train": folder}, ["seq_len"], "run", "", lambda: rows)

@@ -121,7 +121,7 @@ class Run:
 
         worse = set() if job else self._find_worse_members()
         folders = {name: folder for name, folder in folders_of(self.path, job).items() if name not in worse}
-        return Plot(draw_metrics(folders, metrics, self.path, job))
+        return Plot(draw_metrics(folders, metrics, self.path, job, lambda: self.metrics(job)))
 
     def sweep(self) -> list[dict[str, Any]]:
         """Return the rows of the sweep's table, the best first; none if the run has no sweep."""

@@ -55,6 +55,8 @@ def _rank(metric: str) -> tuple[int, bool, str]:
 
 def find_unit(curves: Curves, metric: str) -> str:
     """Return the label of a metric's y axis."""
+    if "/" in metric and not metric.startswith(HELDOUT_PREFIX):  # a user's own term has no known unit
+        return metric.partition("/")[2]
     base = base_metric(metric)
     if base == "loss" and np.isfinite(curves.column("consumed_tokens")).any():  # an alignment counts none
         return PRETRAINING_LOSS_UNIT

@@ -1,7 +1,9 @@
 """The curves of several trainings in one SVG image."""
 
 import logging
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
@@ -20,10 +22,17 @@ _LOSSES = ("loss", "heldout_loss")
 _log = logging.getLogger("tokenmill")
 
 
-def draw_metrics(folders: Mapping[str, JobFolder], metrics: Sequence[str], run_url: str, job: str) -> str:
+def draw_metrics(
+    folders: Mapping[str, JobFolder],
+    metrics: Sequence[str],
+    run_url: str,
+    job: str,
+    read_rows: Callable[[], Iterable[Mapping[str, Any]]],
+) -> str:
     """Return an SVG document with a line for each job and metric; without metrics, for each loss.
 
-    ``run_url`` and ``job``, which is empty if the user has named none, serve the messages.
+    ``run_url`` and ``job``, which is empty if the user has named none, serve the messages. ``read_rows``
+    returns the logged steps with their ``job``, for columns that curves lack, such as ``seq_len``.
 
     Raises:
         ConfigError: no job has one of the metrics.
@@ -31,6 +40,8 @@ def draw_metrics(folders: Mapping[str, JobFolder], metrics: Sequence[str], run_u
     """
     trainings = {name: _read_curves(folder) for name, folder in folders.items()}
     known = {name for curves in trainings.values() for name in _list_measured(curves)}
+    logged = {} if known.issuperset(metrics) else _collect_columns(read_rows())
+    known.update(name for training, name in logged if training in trainings)
     if not known:
         raise InputError(
             "no metrics are logged yet",
@@ -45,7 +56,7 @@ def draw_metrics(folders: Mapping[str, JobFolder], metrics: Sequence[str], run_u
         if name not in known:
             raise unknown("metric", str(name), sorted(known), run_url)
         for training, curves in trainings.items():
-            if points := line_points(curves, name):
+            if points := line_points(curves, name) or logged.get((training, name)):
                 lines[f"{training}: {name}"] = points
                 units.append(find_unit(curves, name))
     return plot_file("step", ", ".join(dict.fromkeys(units)), lines)
@@ -62,3 +73,13 @@ def _read_curves(folder: JobFolder) -> Curves:
 def _list_measured(curves: Curves) -> list[str]:
     """Return the axes and metrics that have a finite value."""
     return [name for name in (*AXES, *curves.metrics) if np.isfinite(curves.column(name)).any()]
+
+
+def _collect_columns(rows: Iterable[Mapping[str, Any]]) -> dict[tuple[str, str], list[list[float]]]:
+    """Return the finite points of logged steps, by job and column."""
+    points: dict[tuple[str, str], list[list[float]]] = {}
+    for row in rows:
+        for name, value in row.items():
+            if "step" in row and isinstance(value, int | float) and math.isfinite(value):
+                points.setdefault((row["job"], name), []).append([row["step"], value])
+    return points

@@ -1,11 +1,13 @@
 """Read the curves of a job again and again, each time only what is new.
 
 A training of an earlier release has no curve files. Its curves come from its logged steps: ``metrics.jsonl``,
-or the parts of that file which its checkpoints have.
+or the parts of that file which its checkpoints have. So do those of a complete training whose curve files,
+which are not written durably, are damaged.
 """
 
 import json
 import math
+import os
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -39,6 +41,8 @@ class CurveReader:
 
     def __init__(self, folder: JobFolder) -> None:
         self._folder = folder
+        self._is_checked = False
+        self._is_damaged = False
         self._start_anew()
 
     def _start_anew(self) -> None:
@@ -63,7 +67,9 @@ class CurveReader:
         Raises:
             TokenmillError: the storage fails.
         """
-        curve_files = list_curve_files(self._folder.url)
+        # The manifest comes first: rows that were read before the job ended would seem to be cut short.
+        needs_check = not self._is_checked and self._folder.manifest() is not None
+        curve_files = [] if self._is_damaged else list_curve_files(self._folder.url)
         urls = curve_files or list_step_files(self._folder)
         if urls[: len(self._urls)] != self._urls:
             self._start_anew()
@@ -73,7 +79,26 @@ class CurveReader:
             self._read_step_files(urls, time.monotonic() + max_seconds)
         if sum(len(part.rows) for part in self._parts) != self._curves.num_rows:
             self._curves = Curves(self._parts)
+        if needs_check and curve_files:
+            self._is_damaged = self._lacks_logged_steps()
+            self._is_checked = True
+            if self._is_damaged:
+                return self.poll(max_seconds)
         return self._curves
+
+    def _lacks_logged_steps(self) -> bool:
+        urls = list_step_files(self._folder)
+        if not urls:
+            return False
+        if self.problems:
+            return True
+        with storage.open_input(urls[-1]) as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - _BLOCK_BYTES))
+            last_line = file.read().rstrip().rpartition(b"\n")[2]
+        try:
+            return bool(self._curves.column("step").max(initial=-1) < json.loads(last_line)["step"])
+        except (ValueError, KeyError, TypeError):  # damaged logged steps are no better than the rows
+            return False
 
     def _read_curve_files(self, urls: list[str]) -> None:
         if self._parts and self._urls[-1] not in self.problems:  # only the newest file grows

@@ -15,6 +15,7 @@ from tokenmill.html.markup import Html, choices, join, link, note, pill, section
 from tokenmill.html.page import meter
 from tokenmill.operations.explain import explain
 from tokenmill.operations.job_labels import rate_label, state_label, tasks_label
+from tokenmill.operations.report import add_curves
 from tokenmill.operations.report_sections.jobs import job_html
 from tokenmill.operations.watch import JobView
 from tokenmill.ui.open_run import OpenRun
@@ -46,7 +47,11 @@ def render(run: OpenRun, query: Query) -> list[Html]:
     pages = {"shards": base.address(), "figures, outputs and options": base.address(part="report")}
     if query.text("part"):
         report = run.report()
-        drawn = [job_html(each, report["run"]["reported"]) for each in report["jobs"] if each["name"] == job]
+        drawn = [
+            job_html(add_curves(each), report["run"]["reported"])
+            for each in report["jobs"]
+            if each["name"] == job
+        ]
         return [*parts, choices(pages, "figures, outputs and options"), *drawn]
     return [*parts, choices(pages, "shards"), _explanation(run, job, job), _shard_table(run, job, query)]
 
