@@ -79,7 +79,7 @@ def _parse_rows(output: str) -> list[Row]:
 
 
 def _depends_on_time(entry: Entry, row: Row) -> bool:
-    if row.get("problems") or row.get("at_most") == 0:  # a wrong result, whatever time it took
+    if row.get("has_wrong_result"):  # whatever time it took
         return False
     if entry.timed and re.search(entry.timed, label_row(row)):
         return True
