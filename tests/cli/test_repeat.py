@@ -20,7 +20,6 @@ from tokenmill.commit import find_commit
 from tokenmill.executors import attempt
 from tokenmill.executors.control import trust
 from tokenmill.executors.record.stored import read_record
-from tokenmill.recipes import repetition
 
 ENTRY = """
 from dataclasses import dataclass
@@ -118,10 +117,15 @@ def test_a_moved_run_is_repeated_without_its_module_recipe_and_input(executor, p
         assert shown["results"] == [
             {"name": "second.text", "num_files": 1, "has_weights": False, "different": []}
         ]
-    assert "first.text" in mill("repeat copy --run-dir whole --set text=moved.txt").stdout
+    assert "first.text" in mill("repeat copy --run-dir whole --set inputs.text=moved.txt").stdout
     assert read_result("copy-repeat") == read_result("whole") == "in++"
     assert read_files("copy") == before
-    for line in ("resume whole", "drive whole", "gc whole --release --dry-run"):
+    for line in (
+        "resume whole",
+        "drive whole",
+        "gc whole --release",
+        "repeat copy --dry-run --set text=moved.txt",
+    ):
         mill(line)
 
 
@@ -181,37 +185,6 @@ def test_a_private_module_stays_private(package, tmp_path):
     [software] = read_record(remote).software
     assert list(software.not_stored) == ["lost_idea"]
     assert not storage.list_names(f"{remote}/sources")
-
-
-def test_the_secret_of_a_replaced_value_stays_hidden():
-    mill("run mine.yaml --run-dir run --set jobs.first.config.address=https://example.org/?token=old1secret2")
-    mill("resume run --set jobs.first.config.address=b")
-    assert "old1secret2" not in mill("record run --json").stdout
-
-
-def test_the_repetition_of_a_private_run_is_private(caplog):
-    mill("run mine.yaml --run-dir run")
-    assert "keeps a copy of lost_idea/word.txt" in caplog.text
-    Path("run").chmod(0o700)
-    mill("repeat run")
-    assert Path("run-repeat").stat().st_mode & 0o777 == 0o700
-
-
-def test_a_job_that_publishes_is_not_repeated(monkeypatch):
-    assert tokenmill.values.load_entry(repetition._PUBLISH)
-    monkeypatch.setattr(repetition, "_PUBLISH", "lost_idea.entry.run")
-    mill("run mine.yaml --run-dir run")
-    assert "would replace the published data set" in mill("repeat run", 1).output
-
-
-def test_an_object_store_gets_no_data_file_and_its_modules_need_consent(tmp_path):
-    Path("mine.yaml").write_text(RECIPE.partition("  second")[0])
-    remote = f"memory://{tmp_path.name}/run"
-    mill(f"run mine.yaml --run-dir {remote}")
-    assert list(read_record(remote).software[0].not_stored) == ["lost_idea/word.txt"]
-    assert "--trust-run" in mill(f"repeat {remote} --dry-run", 1).output
-    assert "lost_idea" not in sys.modules
-    mill(f"repeat {remote} --dry-run --trust-run")
 
 
 def test_nothing_of_another_account_is_imported_without_consent(monkeypatch):
@@ -295,3 +268,36 @@ def test_a_training_with_a_deleted_layer_gives_the_same_weights(package):
     )
     assert first
     assert first == alone == whole
+
+
+def test_a_remote_run_has_no_data_files_and_needs_consent(tmp_path):
+    Path("mine.yaml").write_text(RECIPE.partition("  second")[0])
+    remote = f"memory://{tmp_path.name}/run"
+    mill(f"run mine.yaml --run-dir {remote}")
+    assert "lost_idea/word.txt" not in read_record(remote).software[0].modules
+    assert "lost_idea/entry.py" in mill(f"repeat {remote} --dry-run", 1).output
+    assert "lost_idea" not in sys.modules
+    mill(f"repeat {remote} --run-dir again --trust-run")
+
+
+def test_a_replaced_secret_and_a_private_folder_stay_hidden(caplog):
+    mill(
+        "run mine.yaml --run-dir run --set jobs.first.config.address=https://example.org/?token=hunter2hunter2"
+    )
+    mill("resume run --set jobs.first.config.address=other")
+    assert caplog.text.count("copy of the data files") == 1
+    assert "hunter2" not in mill("record run --json").stdout
+    Path("run").chmod(0o700)
+    mill("repeat run")
+    assert Path("run-repeat").stat().st_mode & 0o777 == 0o700
+
+
+def test_only_a_request_writes_outside_the_run():
+    job = "{entry: tokenmill.data.fetch.run, inputs: {source: text}, config: {folder: out}}"
+    Path("mine.yaml").write_text(f"{RECIPE}  copy: {job}")
+    mill("run mine.yaml --run-dir run")
+    shutil.rmtree("out")
+    mill("repeat run")
+    assert not Path("out").exists()
+    mill("repeat run --write-outside copy")
+    assert Path("out/in.txt").exists()

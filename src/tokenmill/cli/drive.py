@@ -37,6 +37,19 @@ def drive(
 ) -> None:
     """Continue a run whose driver has ended; controller jobs run this command."""
     confirm_run(run_dir)
+    with use_repeated_modules(run_dir):
+        _drive(run_dir, controller, detach=detach, placement=placement, telling=telling, output=output)
+
+
+def _drive(
+    run_dir: str,
+    controller: ControllerOption,
+    *,
+    detach: bool,
+    placement: PlacementOptions,
+    telling: NotifyOptions,
+    output: Output,
+) -> None:
     placement = load_placement(run_dir, placement)
     use_frozen_code(run_dir, placement, "drive")
     run = read_run(run_dir)
@@ -46,8 +59,7 @@ def drive(
         check_kind("gate", executor)
         leave_run(run_dir, controller, executor)
         return
-    with use_repeated_modules(run_dir):
-        loaded = recipes.recipe_of_run(run["recipe"], locate_run_file(run_dir))
+    loaded = recipes.recipe_of_run(run["recipe"], locate_run_file(run_dir))
     is_ending = False
 
     def on_time_limit(signum: int, frame: FrameType | None) -> None:
@@ -59,7 +71,7 @@ def drive(
     work = DriverArguments(
         recipe=loaded, executor=executor, detach=controller == "gate", relay=lambda: is_ending
     )
-    with use_repeated_modules(run_dir), with_standby(run_dir, controller, executor, variable("SLURM_JOB_ID")):
+    with with_standby(run_dir, controller, executor, variable("SLURM_JOB_ID")):
         try:
             drive_run(work, run_dir, placement, load_notify_options(run_dir, telling), output)
         except IdentityError:

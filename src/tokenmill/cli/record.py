@@ -8,7 +8,6 @@ from tokenmill import storage
 from tokenmill.api.placement import redactor_of
 from tokenmill.api.saved_command import read_command
 from tokenmill.cli.command import Output, RunArgument, command
-from tokenmill.config import parse_overrides
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.changes import describe_changes
 from tokenmill.executors.record.fields import RunRecord, RunSoftware
@@ -60,9 +59,8 @@ def _describe_command(run_url: str) -> str:
             saved.recipe,
             *(word for each in saved.overrides for word in ("--set", each)),
         ]
-        # The run no longer declares the secrets of a value that a later override has replaced.
-        values = [saved.recipe, *(each.value for each in parse_overrides(saved.overrides))]
-        redactor = redactor_of(run_url) | build_redactor(values, {}, ())
+        # The jobs no longer have the secret of an override that a later one has replaced.
+        redactor = redactor_of(run_url) | build_redactor(words, {}, ())
         return shlex.join(map(redactor.text, words))
     return ""
 

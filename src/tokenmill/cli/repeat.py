@@ -15,7 +15,7 @@ from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config import parse_overrides
 from tokenmill.executors.changes import describe_changes
-from tokenmill.executors.control.trust import confirm_run, confirm_stored_modules
+from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
 from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.executors.record import repeating
 from tokenmill.executors.secrets.declared import run_redactor
@@ -37,6 +37,10 @@ class RepeatOptions(RunMode):
     reuse: Annotated[
         list[str] | None,
         typer.Option("--reuse", metavar="JOB", help="Take this job's stored result, and do not compute it."),
+    ] = None
+    write_outside: Annotated[
+        list[str] | None,
+        typer.Option("--write-outside", metavar="JOB", help="Repeat this job, which writes outside the run."),
     ] = None
 
 
@@ -60,7 +64,7 @@ def repeat(
     hide_in_streams(run_redactor(run_url).text)
     repeating.refuse_used_folder(run_url, new_url)
     software = repeating.choose_software(run_url)
-    confirm_stored_modules(run_url, list(software.modules))
+    confirm_remote_modules(run_url, list(software.modules))
     if not manner.dry_run:
         confirm_run(new_url)
         repeating.begin_repetition(run_url, new_url)
@@ -69,7 +73,7 @@ def repeat(
     with repeating.use_stored_modules(run_url, software, "" if manner.dry_run else new_url):
         if not manner.dry_run:
             serve_torchrun_rank(placement, new_url)
-        recipe = load_repetition(run_url, overrides, manner.reuse or ())
+        recipe = load_repetition(run_url, overrides, manner.reuse or (), manner.write_outside or ())
         if placement.site:
             site = site_of(make_executor(placement, only_look=True))
             repeating.refuse_hidden_modules(software, recipe.jobs, site_folders(site))

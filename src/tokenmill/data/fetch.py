@@ -27,7 +27,7 @@ class FetchConfig:
     """Path of a folder that the nodes can read."""
 
 
-@ports(lambda config: Ports(needs=("source",), gives=("fetched",)))
+@ports(lambda config: Ports(needs=("source",), gives=("fetched",), writes_outside=True))
 def run(config: FetchConfig, task: Task) -> None:
     """Entry: copy the whole files of a shard (``split_files: false``); each appears when it is complete.
 

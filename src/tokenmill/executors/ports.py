@@ -76,6 +76,8 @@ class Ports:
     """The reason why an input is needed, by its name, for inputs that only some configs need."""
     packages: tuple[str, ...] = ()
     """Optional packages that the entry requires."""
+    writes_outside: bool = False
+    """Whether the job writes outside the run's folder, so that ``repeat`` runs it only on request."""
 
     def check_inputs(self, given: Sequence[str], place: Place) -> None:
         """Check the input names of the job at ``place`` in a recipe against the declared ones.

@@ -21,7 +21,7 @@ from tokenmill.executors.ledger import JobFolder, input_files
 from tokenmill.executors.plan import load_header
 from tokenmill.executors.planning.hardware import read_run_hardware
 from tokenmill.executors.planning.sweep import recorded_sweep
-from tokenmill.executors.ports import role_of_entry
+from tokenmill.executors.ports import ports_of, role_of_entry
 from tokenmill.executors.record.files import has_manifest, locate_run_file
 from tokenmill.executors.record.stored import read_record
 from tokenmill.executors.run_state import folders_of, read_run
@@ -31,17 +31,22 @@ __all__: list[str] = []
 
 _TRAININGS = ("pretraining", "sft", "dpo", "reinforcement")
 """Roles that are reused only on request: a repetition without them would prove nothing."""
-_PUBLISH = "tokenmill.data.publishing.jobs.run_publish"
 _log = logging.getLogger("tokenmill.driver")
 
 
-def load_repetition(run_url: str, overrides: Sequence[config.Override], reuse: Collection[str]) -> Recipe:
+def load_repetition(
+    run_url: str,
+    overrides: Sequence[config.Override],
+    reuse: Collection[str],
+    write_outside: Collection[str] = (),
+) -> Recipe:
     """Return the recipe that repeats a run, whose modules must be importable.
 
     Args:
         run_url: the run, or a copy of it.
         overrides: new places of its inputs.
         reuse: jobs whose stored results are taken in any case.
+        write_outside: jobs that are repeated although they write outside the run.
 
     Raises:
         ConfigError: an override names no input, a job is unknown, or none is left to compute.
@@ -54,6 +59,7 @@ def load_repetition(run_url: str, overrides: Sequence[config.Override], reuse: C
     )
     folders = folders_of(run_url)
     reasons = _choose_reused(recipe, folders, reuse)
+    reasons |= _hold_back_writers(recipe, folders, reasons, write_outside)
     if len(reasons) == len(recipe.jobs):
         raise ConfigError(
             "no job is left to compute again",
@@ -62,7 +68,8 @@ def load_repetition(run_url: str, overrides: Sequence[config.Override], reuse: C
             fix="--set inputs.NAME=PATH for an input that has moved, or fewer --reuse",
         )
     for name, reason in reasons.items():
-        _log.warning("job %s is not repeated, and its stored result is used: %s", name, reason)
+        result = ", and its stored result is used" if has_manifest(folders[name].url) else ""
+        _log.warning("job %s is not repeated%s: %s", name, result, reason)
     recipe = _with_stored_results(recipe, {name: folders[name] for name in reasons})
     for job in recipe.jobs:
         place = config.Place(locate_run_file(run_url), ("jobs", job.name, "config"))
@@ -79,14 +86,14 @@ def _read_places(recipe: Recipe, overrides: Sequence[config.Override]) -> dict[s
     places = {}
     for override in overrides:
         name = override.path[-1]
-        is_input = override.path == ("inputs", name) or (len(override.path) == 1 and name in recipe.inputs)
         paths = override.value if isinstance(override.value, list) else [override.value]
+        is_input = override.path == ("inputs", name) or (override.path == (name,) and name in recipe.inputs)
         if not is_input or not all(isinstance(path, str) for path in paths):
             raise ConfigError(
                 "a repetition changes only the places of inputs",
                 where=override.origin,
                 expected="inputs.NAME=PATH",
-                fix=f"repeat it unchanged; then tokenmill resume NEW_RUN {override.option}",
+                fix=f"for other values, begin a new run: tokenmill run RECIPE {override.option}",
             )
         if not recipe.inputs.get(name):
             raise config.unknown(
@@ -153,8 +160,6 @@ def _choose_reused(
         option = f"--set {shlex.quote(f'inputs.{lacked}=PATH')}"
         if job.name in asked:
             reasons[job.name] = "--reuse names it"
-        elif job.entry == _PUBLISH:
-            reasons[job.name] = "it would replace the published data set"
         elif role == "size" and job.name in complete:
             reasons[job.name] = "the size of a model may follow from the speed of the machine"
         elif lacked and job.name in complete and role not in _TRAININGS:
@@ -163,6 +168,34 @@ def _choose_reused(
             raise InputError(
                 f"the input {lacked!r} is not there", where=f"job {job.name}", got=missing[lacked], fix=option
             )
+    return reasons
+
+
+def _hold_back_writers(
+    recipe: Recipe, folders: Mapping[str, JobFolder], reused: Collection[str], allowed: Collection[str]
+) -> dict[str, str]:
+    """Return the jobs that would write outside the run unasked, each with the reason."""
+    for name in allowed:
+        if name not in folders:
+            raise config.unknown("job", name, list(folders), "--write-outside")
+    parents = {reference.partition(".")[0] for job in recipe.jobs for reference in job.inputs.values()}
+    reasons = {}
+    for job in recipe.jobs:
+        if job.name in reused or job.name in allowed:
+            continue
+        function, config_type = config.load_entry(job.entry)
+        place = config.Place(folders[job.name].url, ("config",))
+        declared = ports_of(function, config.build(config_type, job.config, place))
+        if declared is None or not declared.writes_outside:
+            continue
+        option = f"--write-outside {shlex.quote(job.name)}"
+        if job.name in parents and not has_manifest(folders[job.name].url):
+            raise ConfigError(
+                "a job that writes outside the run has no stored result for its readers",
+                where=f"job {job.name}",
+                fix=option,
+            )
+        reasons[job.name] = f"it writes outside the run ({option} allows that)"
     return reasons
 
 

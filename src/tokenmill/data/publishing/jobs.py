@@ -109,7 +109,7 @@ def _merge(pieces: Sequence[Piece]) -> Survey:
     return survey
 
 
-@ports(lambda config: Ports(needs=("dataset", "schema"), gives=("card",)))
+@ports(lambda config: Ports(needs=("dataset", "schema"), gives=("card",), writes_outside=True))
 @workload(
     lambda config: Workload(
         over="dataset", seconds_per_gb=20, memory_bytes=2_000_000_000, outputs={"card": 0}

@@ -53,7 +53,7 @@ class PublishConfig:
             )
 
 
-@ports(lambda _: Ports(needs=("results",), takes=("tables",), gives=("published",)))
+@ports(lambda _: Ports(needs=("results",), takes=("tables",), gives=("published",), writes_outside=True))
 def run(config: PublishConfig, task: Task) -> None:
     """Entry: copy results and log them to trackers; sharding whole.
 

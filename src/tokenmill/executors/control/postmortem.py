@@ -6,7 +6,6 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.executors.evidence.records import (
-    AttemptFailure,
     AttemptRecord,
     as_lost,
     read_records,
@@ -194,11 +193,9 @@ def next_step(
 ) -> str:
     """Return the fix for a run that has failed; ``failed_before`` are the jobs that had at the start."""
     by_job = {name: folder.final_failures() for name, folder in folders.items()}
-    failures = [failure for of_job in by_job.values() for failure in of_job.values()]
-    failures += map(AttemptFailure.from_error, refusals)
-    if any(failure.suggests_override for failure in failures):
-        return "the command of this run again, with the --set above"
-    fix = f"tokenmill logs {shlex.quote(run_url)} --failed; then {resume_command(run_url)}"
+    fix = f"{resume_command(run_url)} (with the --set, if a fix above has one)"
+    if any(by_job.values()) or not refusals:  # a refused job has no logs
+        fix = f"tokenmill logs {shlex.quote(run_url)} --failed; then {fix}"
     if old := [name for name in failed_before if by_job.get(name)]:
         fix += (
             f". The failed shards of {', '.join(old)} are from an earlier command and were not tried again; "

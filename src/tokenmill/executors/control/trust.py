@@ -2,7 +2,8 @@
 
 A run's records name code to import, shell lines, files of secrets and places to write to. A command that
 continues the run does all that with the rights of its user. Records are replaced and never changed in place,
-so a file's owner is its author, also in the user's own run. Object stores have no owners, and get no check.
+so a file's owner is its author, also in the user's own run. Object stores have no owners, so the
+modules that a run has stored there always need consent.
 """
 
 import contextlib
@@ -101,21 +102,27 @@ def confirm_run(run_url: str) -> None:
     scope.confirmed.add(str(run))
 
 
-def confirm_stored_modules(run_url: str, modules: Sequence[str]) -> None:
-    """Ask before modules are imported from an object store, which does not say who wrote them.
+def confirm_remote_modules(run_url: str, modules: Sequence[str]) -> None:
+    """List the stored modules of a remote run, whose author is unknown, and require consent to import them.
 
     Raises:
         IdentityError: the user has not agreed, or cannot be asked.
     """
-    scope = _scope.get() or _Scope()
-    if storage.is_local(run_url) or not modules or scope.is_trusted:
+    if storage.is_local(run_url) or not modules:
         return
-    notice = f"warning: whoever can write to the store may have changed the modules: {_abridge(modules)!a}"
+    notice = (
+        "warning: whoever can write to the run's store may have changed its modules, which this command "
+        f"runs as {user_name(os.geteuid())}: {', '.join(map(repr, modules))}"
+    )
     print(notice, file=unfiltered(sys.stderr), flush=True)
-    if not (_is_at_terminal() and _ask(notice)):
-        raise IdentityError(
-            "the run is not trusted, and nothing was done", where=run_url, fix=f"add {TRUST_OPTION}"
-        )
+    scope = _scope.get() or _Scope()
+    if scope.is_trusted or (_is_at_terminal() and _ask(notice)):
+        return
+    raise IdentityError(
+        "the run is not trusted, and nothing was done",
+        where=run_url,
+        fix=f"read the archive in its folder `sources`; then answer y at a terminal, or add {TRUST_OPTION}",
+    )
 
 
 def _stat_records(run: Path) -> Iterator[tuple[str, os.stat_result]]:

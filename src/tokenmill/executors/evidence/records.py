@@ -31,8 +31,6 @@ class AttemptFailure:
     """Whether the rank only lost its peers, and so is not the cause."""
     names_rank: bool = False
     """Whether the message names the ranks at fault."""
-    suggests_override: bool = False
-    """Whether the fix shows a ``--set``. It only chooses the words of the last hint, which points there."""
     error_place: str = ""
     """The error's ``where``, such as a file with a position in it."""
 
@@ -50,7 +48,6 @@ class AttemptFailure:
             error_summary=one_line[:MAX_SUMMARY_CHARACTERS],
             is_peer_loss=type(error) in (GangError, StartError),
             names_rank=own.names_rank,
-            suggests_override="--set" in own.fix,
             error_place=redact(own.where),
         )
 

@@ -4,6 +4,7 @@ import contextlib
 import importlib
 import logging
 import os
+import stat
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,6 +16,7 @@ from tokenmill.environment import use_variable, variable
 from tokenmill.errors import ConfigError, IdentityError
 from tokenmill.executors.changes import describe_changes, read_modules
 from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.frozen.snapshot import write_private
 from tokenmill.executors.job import Job
 from tokenmill.executors.record.fields import RunChoices, RunRecord, RunSoftware
 from tokenmill.executors.record.software import MAIN_PACKAGES, describe_installation, restore_modules
@@ -45,7 +47,7 @@ def choose_software(run_url: str) -> RunSoftware:
     elif len(entries) > 1:
         _log.warning("the run was continued with other software, which `tokenmill record` lists")
     for name, reason in software.not_stored.items():
-        _log.warning("the run has no copy of %s, so it is imported from here: %s", name, reason)
+        _log.warning("the run has no copy of %s, so it is taken from here: %s", name, reason)
     if changes := _list_differences(software, describe_installation()):
         _log.warning(
             "results may differ, since %s; `tokenmill record` has the run's versions",
@@ -81,15 +83,36 @@ def begin_repetition(run_url: str, new_url: str) -> None:
     """Give a new folder its record, and the versions of the remote inputs that the run has read."""
     choices = read_record(run_url).choices
     record = RunRecord(repeats=run_url, choices=choices and RunChoices(edition=choices.edition))
-    if storage.is_local(run_url) and storage.is_local(new_url):
-        mode = storage.local_path(run_url).stat().st_mode & 0o777 | 0o700
-        with contextlib.suppress(OSError):  # the next call reports a folder that cannot be made
-            os.makedirs(storage.local_path(new_url), mode)  # a private run's repetition is private too
     storage.share_with_group(new_url)
+    _limit_permissions(run_url, new_url)
     write_record(new_url, record, is_first=True)
     for name in storage.list_names(storage.join(run_url, "inputs")):
         listing = storage.read_bytes(storage.join(run_url, "inputs", name))
         storage.publish_once(storage.join(new_url, "inputs", name), listing)
+
+
+def _limit_permissions(run_url: str, new_url: str) -> None:
+    """Take from a new folder the permissions of other accounts that the repeated one lacks."""
+    if not storage.is_local(run_url) or not storage.is_local(new_url) or read_record(new_url).repeats:
+        return
+    folder = storage.local_path(new_url)
+    mode = stat.S_IMODE(folder.stat().st_mode)
+    if excess := mode & 0o077 & ~storage.local_path(run_url).stat().st_mode:
+        try:
+            folder.chmod(mode & ~excess)
+        except OSError as error:
+            _log.warning("%s stays open to more accounts than %s: %s", new_url, run_url, error)
+
+
+def _add_local_data(software: RunSoftware, folder: Path) -> None:
+    """Copy the data files that a remote run lacks from the module path, since the stored modules hide it."""
+    for name in software.not_stored:
+        if os.path.isabs(name) or ".." in name.split("/"):
+            continue
+        for place in sys.path:
+            if os.path.isfile(path := Path(place, name)):
+                write_private(folder / name, path.read_bytes())
+                break
 
 
 @contextlib.contextmanager
@@ -105,6 +128,8 @@ def use_stored_modules(run_url: str, software: RunSoftware, new_url: str) -> Ite
             else:
                 folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             restore_modules(run_url, software, folder)
+            if software.modules:
+                _add_local_data(software, folder)
             stack.enter_context(_first_on_path(str(folder)))
         yield
 

@@ -18,7 +18,6 @@ from tokenmill import storage, system
 from tokenmill.code_digests import MAIN
 from tokenmill.commit import find_commit
 from tokenmill.errors import InputError, StorageError
-from tokenmill.executors.changes import describe_changes
 from tokenmill.executors.frozen.archives import SourceFile, archive_name, is_private, zip_of
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.packages import installed_versions
@@ -60,7 +59,7 @@ def record_software(
         not_stored |= dict.fromkeys(private, "it has a private file, and an object store has no file modes")
         files = {name: file for name, file in files.items() if name.partition("/")[0] not in private}
         data_files = [name for name in files if not name.endswith(".py")]
-        not_stored |= dict.fromkeys(data_files, "it may hold credentials, so an object store does not get it")
+        not_stored |= dict.fromkeys(data_files, "a data file may hold secrets, and is not uploaded")
         files = {name: file for name, file in files.items() if name not in data_files}
     now = replace(
         describe_installation(),
@@ -71,19 +70,15 @@ def record_software(
         not_stored=not_stored,
     )
     record = read_record(run_url)
-    if record.software[-1:] != (now,):
-        _warn_of_data_files(now, record.software)
-        write_record(run_url, replace(record, software=(*record.software, now)))
-
-
-def _warn_of_data_files(now: RunSoftware, earlier: Sequence[RunSoftware]) -> None:
-    known = {name for software in earlier for name in software.modules}
-    names = [name for name in now.modules if not name.endswith(".py") and name not in known]
-    if names:
+    known = {name for earlier in record.software for name in earlier.modules}
+    if copied := sorted(name for name in files.keys() - known if not name.endswith(".py")):
         _log.warning(
-            "the run keeps a copy of %s, which your modules name; chmod 600 keeps later copies private",
-            describe_changes(names),
+            "the run keeps a copy of the data files that your modules name, in %s: %s",
+            locate_archive(run_url, now.archive),
+            ", ".join(copied),
         )
+    if record.software[-1:] != (now,):
+        write_record(run_url, replace(record, software=(*record.software, now)))
 
 
 def locate_archive(run_url: str, name: str) -> str:
