@@ -268,7 +268,10 @@ def test_a_run_whose_cancelled_tasks_still_stop_has_not_failed(world, webhook):
     assert run().exit_code == 0
     notifier = Notifier("run", NotifyOptions(notify=[url]), LocalExecutor(), Redactor())
     notifier.follow(
-        [replace(each, state="running", message=BEING_CANCELLED) for each in recipe_status("run")]
+        [
+            replace(each, state="running", message=BEING_CANCELLED, is_cancelled=True)
+            for each in recipe_status("run")
+        ]
     )
     with pytest.raises(JobError), notifier:
         raise JobError("the run is not complete")

@@ -397,7 +397,7 @@ class JobFolder:
     def last_class(self, shard: int) -> str:
         """Failure class of the last attempt at a shard; empty if there was none or it did not fail."""
         records = self.shard_history(shard)
-        return records[-1].kind if records else ""
+        return records[-1].kind if records and records[-1].has_class else ""
 
     def is_settled(self, shard: int) -> bool:
         """Whether a shard needs no more work: it is done or quarantined, or the job is cancelled."""

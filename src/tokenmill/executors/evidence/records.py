@@ -84,6 +84,8 @@ class AttemptRecord:
     """running, done, late, stopped, error, lost, or ``forgiven`` after ``resume``."""
     kind: str
     """Failure class that the retry limits count; see ``failures``."""
+    has_class: bool = True
+    """Whether ``kind`` was recorded, and is not only assumed."""
     own_kind: str
     """The class before a node or the storage was blamed instead; empty if none was."""
     failure: AttemptFailure
@@ -116,6 +118,7 @@ class AttemptRecord:
             host=stored.get("host", ""),
             outcome=stored["outcome"],
             kind=kind,
+            has_class=bool(stored.get("class")),
             own_kind=stored.get("own_class", ""),
             failure=AttemptFailure.from_json(stored),
             hanging_ranks=stored.get("hangs", ()),
