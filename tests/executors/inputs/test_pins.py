@@ -1,5 +1,6 @@
 """A run keeps to the inputs that it was planned on, and continues after outages and changes."""
 
+import gzip
 import os
 
 import fsspec
@@ -123,3 +124,14 @@ def test_a_run_keeps_its_mirror_until_another_is_set(web, tmp_path, monkeypatch)
     monkeypatch.setitem(fsspec.config.conf, "commoncrawl", {"mirror": str(web.root)})
     assert invoke("resume", run).exit_code == 0
     assert ids(run) == list(range(40))
+
+
+def test_a_truncated_remote_file_that_was_replaced_needs_one_resume(web, tmp_path):
+    (web.root / "0.jsonl").write_bytes(lines(range(100, 140)))
+    whole = gzip.compress(lines(range(140, 200)))
+    (web.root / "1.jsonl.gz").write_bytes(whole[:-30])
+    assert read(f"[{web.url}/0.jsonl, {web.url}/1.jsonl.gz]", tmp_path / "run").exit_code == 1
+    assert folders_of(str(tmp_path / "run"))["read"].done()
+    (web.root / "1.jsonl.gz").write_bytes(whole)
+    assert invoke("resume", tmp_path / "run").exit_code == 0
+    assert ids(tmp_path / "run") == list(range(100, 200))

@@ -193,7 +193,7 @@ def next_step(
 ) -> str:
     """Return the fix for a run that has failed; ``failed_before`` are the jobs that had at the start."""
     by_job = {name: folder.final_failures() for name, folder in folders.items()}
-    fix = f"{resume_command(run_url)} (with the --set, if a fix above has one)"
+    fix = f"{resume_command(run_url)} (if a fix above has a --set: the command of this run again, with it)"
     if any(by_job.values()) or not refusals:  # a refused job has no logs
         fix = f"tokenmill logs {shlex.quote(run_url)} --failed; then {fix}"
     if old := [name for name in failed_before if by_job.get(name)]:

@@ -28,7 +28,6 @@ def recover_error_fields(message: str) -> dict[str, Any]:
         "error_summary": summary(message),
         "is_peer_loss": error_type in ("GangError", "StartError"),
         "names_rank": re.search(r"\n  where: .*\branks?\b", message) is not None,
-        "error_place": message.partition("\n  where: ")[2].partition("\n")[0],
     }
 
 

@@ -31,8 +31,6 @@ class AttemptFailure:
     """Whether the rank only lost its peers, and so is not the cause."""
     names_rank: bool = False
     """Whether the message names the ranks at fault."""
-    error_place: str = ""
-    """The error's ``where``, such as a file with a position in it."""
 
     @classmethod
     def from_error(cls, error: BaseException, redact: Callable[[str], str] = str) -> Self:
@@ -48,7 +46,6 @@ class AttemptFailure:
             error_summary=one_line[:MAX_SUMMARY_CHARACTERS],
             is_peer_loss=type(error) in (GangError, StartError),
             names_rank=own.names_rank,
-            error_place=redact(own.where),
         )
 
     @classmethod

@@ -146,19 +146,17 @@ def _accept_changes(run_url: str, readers: Mapping[str, Sequence[JobFolder]]) ->
 def _replaced_files(folder: JobFolder) -> list[FileInfo]:
     """Current state of the files of quarantined shards that are no longer of their planned version."""
     failed = {
-        shard: failure.error_place
-        for shard, failure in folder.final_failures().items()
-        if failure.error_type in _ERROR_TYPES
+        shard for shard, failure in folder.final_failures().items() if failure.error_type in _ERROR_TYPES
     }
     if not failed or folder.num_shards() is None:
         return []
     plan = folder.plan()
     planned = {
         piece.url: piece.version
-        for shard, place in failed.items()
+        for shard in sorted(failed)
         for pieces in plan[shard].inputs.values()
         for piece in pieces
-        if piece.version and (storage.is_local(piece.url) or piece.url in place)
+        if piece.version
     }
     now = map(listing.current_file, planned)
     return [file for file in now if file and file.version != planned[file.url]]

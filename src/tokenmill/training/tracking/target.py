@@ -99,7 +99,7 @@ def check_destination(kind: TrackerKind, options: TrackingConfig, folder: str) -
         raise ConfigError("TensorBoard's files need a local folder", where="trackers", got=folder, fix=fix)
     # MLflow's own default is a database in the working folder of each task.
     if kind == "mlflow" and not (options.mlflow_uri or variable("MLFLOW_TRACKING_URI")):
-        fix = "--set tracking.mlflow_uri=http://HOST:5000"
+        fix = "--set tracking.mlflow_uri=http://HOST:5000, or export MLFLOW_TRACKING_URI"
         raise ConfigError("MLflow has no tracking server", where="trackers", fix=fix)
     if kind == "wandb" and re.search(r"[/\\#?%:]", options.project):
         expected = "a name without / \\ # ? % :"
