@@ -16,7 +16,9 @@ REFUSED = {
     "aliases": (chain("[*, *, *]", 30), "aliases expand"),
     "merges": (chain("{<<: [*, *, *]}", 30), "aliases expand"),
     "deep_aliases": (chain("[*]", 200), "nested more than 100"),
-    "deep": ("a: " + "[" * 100_000, "nested more than 100"),
+    "deep": ("a: " + "[" * 200, "nested more than 100"),
+    # A later libyaml looks ahead, and meets its own limit first.
+    "very_deep": ("a: " + "[" * 100_000, "nested more than 100|maximum nesting depth"),
     "recursive": ("a: &a [1, {b: *a}]", r"\*a is inside"),
     **{tag: (f"a: !!{tag} x", f"'x' is no {tag}") for tag in ("int", "float", "bool", "timestamp")},
 }

@@ -120,5 +120,5 @@ def test_an_executor_that_records_only_its_name_is_asked_to_cancel(run):
 def test_only_the_back_end_asks_whether_an_executor_is_slurms():
     asking = re.compile(r"isinstance\([^)]*SlurmExecutor|[=!]= \"slurm\"")
     files = [path for path in (ROOT / "src").rglob("*.py") if "backends/slurm" not in path.as_posix()]
-    # it reads the launch records that do not say whether their executor queues
-    assert [path.name for path in files if asking.search(path.read_text())] == ["launch.py"]
+    # they read the records of launches, which name their executor
+    assert {path.name for path in files if asking.search(path.read_text())} == {"launch.py", "submissions.py"}

@@ -180,9 +180,6 @@ def _pause(task: Task, seconds: float) -> float:
 
 def _check(task: Task, own: Mapping[str, Any], ranks: Mapping[int, Mapping[str, Any]]) -> None:
     """Refuse ranks that were started for something else."""
-    # The first rank of a node answers for those that have its installation.
-    digests = {_place_of(here): here["code_digest"] for here in ranks.values() if here.get("code_digest")}
-    ranks = {rank: {**here, "code_digest": digests.get(_place_of(here))} for rank, here in ranks.items()}
     for key in ("identity", "tokenmill", "code_digest", "world_size"):
         others = {rank: here.get(key) for rank, here in ranks.items() if not _agree(own, here, key)}
         if others:
@@ -196,12 +193,11 @@ def _check(task: Task, own: Mapping[str, Any], ranks: Mapping[int, Mapping[str, 
             )
 
 
-def _place_of(here: Mapping[str, Any]) -> tuple[Any, Any]:
-    return here.get("host"), here.get("installation")
-
-
 def _agree(own: Mapping[str, Any], other: Mapping[str, Any], key: str) -> bool:
-    if key == "code_digest" and _place_of(other) == _place_of(own):
+    if key == "code_digest" and other.get(key) == "":
+        # Its node's first rank answers for it, and `check_code` catches one with another installation.
+        return True
+    if key == "code_digest" and all(other.get(name) == own[name] for name in ("host", "installation")):
         return True  # both have read the same files, perhaps during an edit
     return bool(other.get(key) == own[key])
 
