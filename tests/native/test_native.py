@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from numpy.typing import NDArray
 
 import tokenmill.data
 from tokenmill.errors import MissingExtraError
@@ -31,7 +32,7 @@ def is_lean(kernel: Any) -> bool:
 
 
 def arrays_in(kind: Any) -> bool:
-    return typing.get_origin(kind) is np.ndarray or any(map(arrays_in, typing.get_args(kind)))
+    return typing.get_origin(kind) in (np.ndarray, NDArray) or any(map(arrays_in, typing.get_args(kind)))
 
 
 def test_lean_kernels_give_no_arrays_and_call_lean_ones_alone() -> None:

@@ -50,7 +50,14 @@ def test_files_of_pytorch(folder: Path, tmp_path: Path, num_files: int, is_old: 
         torch.save(held, tmp_path / file, _use_new_zipfile_serialization=not is_old)
     if num_files > 1:
         (tmp_path / "pytorch_model.bin.index.json").write_text(json.dumps({"weight_map": places}))
-    assert same(tmp_path, folder)
+    try:
+        torch.load(tmp_path / files[0], weights_only=True)
+    except pickle.UnpicklingError:  # torch 2.16 itself has no safe way to read the old format
+        assert is_old
+        with pytest.raises(FormatError, match=r"before 1\.6"):
+            same(tmp_path, folder)
+    else:
+        assert same(tmp_path, folder)
 
 
 class Code:

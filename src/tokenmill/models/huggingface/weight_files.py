@@ -114,6 +114,13 @@ def _load_pickle(path: Path, url: str) -> Mapping[str, Tensor]:
             tensors = torch.load(path, map_location="cpu", weights_only=True)  # PyTorch's format before 1.6
     except pickle.UnpicklingError as error:
         refuse_pointer_file(path, url)
+        if "not in the zipfile format" in str(error):  # torch 2.16 no longer reads that safely
+            raise FormatError(
+                "a file of weights has PyTorch's format before 1.6, and may hold more than tensors",
+                where=url,
+                got=f"torch {torch.__version__}, which cannot read that format without running its code",
+                fix="take a model that is kept as *.safetensors, or import this one with torch 2.13",
+            ) from error
         raise FormatError(
             "a file of weights holds more than tensors, and was not run",
             where=url,
