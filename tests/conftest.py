@@ -1,6 +1,7 @@
 """Fixtures for every package: real data, a fake SLURM on PATH, and the real one if a cluster runs."""
 
 import contextlib
+import copy
 import functools
 import gc
 import importlib
@@ -216,7 +217,7 @@ def commands_built_once() -> Iterator[None]:
     def build_once(command_info: Any, **options: Any) -> Any:
         if command_info not in commands:
             commands[command_info] = build(command_info, **options)
-        return commands[command_info]
+        return copy.copy(commands[command_info])  # a command remembers the help option of its first call
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(typer.main, "get_command_from_info", build_once)

@@ -586,7 +586,8 @@ class OutputFile(io.RawIOBase):
         self.url = url
         self.num_bytes = 0
         self._digest = hashlib.sha256()
-        with _storage_errors(url, "create a file"):
+        with _storage_errors(url, "create a file"), contextlib.ExitStack() as on_failure:
+            on_failure.callback(super().close)  # else the garbage collector would close a missing file
             if is_local(url):
                 self._file: BinaryIO = os.fdopen(local.create(_path_of(url)), "wb")
             elif store := _s3(url):
@@ -594,6 +595,7 @@ class OutputFile(io.RawIOBase):
             else:
                 filesystem, remote = _filesystem(url)
                 self._file = cast("BinaryIO", filesystem.open(remote, "wb"))
+            on_failure.pop_all()
 
     def writable(self) -> bool:
         """Always true."""

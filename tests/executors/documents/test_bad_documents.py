@@ -1,6 +1,7 @@
 """Runs with planted documents: only these are missing, and failures with other causes skip none."""
 
 import errno
+import io
 import json
 import os
 import time
@@ -242,6 +243,12 @@ def test_a_resume_with_repaired_code_skips_nothing(tmp_path, monkeypatch):
     assert len(corpus.kept()) == 400
 
 
+def http_error(status, reason):
+    """From Python 3.14 on, one that is left open warns when it is collected."""
+    with HTTPError("", status, reason, {}, io.BytesIO()) as error:
+        return error
+
+
 def raising(error, times):
     errors = [error] * times
 
@@ -260,7 +267,7 @@ def raising(error, times):
         ConnectionError(),
         MemoryError(),
         TimeoutError("timed out"),
-        HTTPError("", 503, "busy", {}, None),
+        http_error(503, "busy"),
         RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED"),
     ],
     ids=repr,
@@ -273,7 +280,7 @@ def test_faults_of_the_machine_are_retried_and_skip_nothing(tmp_path, monkeypatc
 
 
 def test_a_document_that_a_server_refuses_is_skipped(tmp_path, monkeypatch):
-    monkeypatch.setitem(documents_blocks.FAULTS, "raise", raising(HTTPError("", 413, "large", {}, None), 1))
+    monkeypatch.setitem(documents_blocks.FAULTS, "raise", raising(http_error(413, "large"), 1))
     assert Corpus(tmp_path, {2: "raise"}).run(FILTER)["skipped_documents/raised"] == 1
 
 

@@ -80,7 +80,8 @@ def test_a_result_is_what_the_run_has_now(
     assert len(lines) == 600
     assert all(line.endswith("?!") for line in lines), "the old result is not read"
     assert verify(run).damages == []
-    assert {orphan.kind for orphan in gc(run, executor)} == {"heartbeats", "leases"}
+    # A worker that is ended with its complete job may be in the middle of writing a record.
+    assert {orphan.kind for orphan in gc(run, executor)} - {"partial"} == {"heartbeats", "leases"}
     assert len(list(Path(run, "latest/join/lines").iterdir())) == len(list(folders_of(run)["join"].plan()))
     assert [status.state for status in recipe_status(run)] == ["complete"]
     # a resumed run keeps the result that it began with
