@@ -156,7 +156,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Measure the time by folder, if that is asked for."""
+    """Measure the time by folder, if that is asked for, and allow for a fault of Debian 12's Python."""
+    if sys.version_info < (3, 11, 4):  # http.client leaves the answer of a proxy that refuses a tunnel open
+        config.addinivalue_line(
+            "filterwarnings", r"ignore:unclosed <socket.socket \[closed\]:ResourceWarning"
+        )
     if config.getoption("--folder-times", False):
         config.pluginmanager.register(FolderTimes())
 

@@ -131,7 +131,7 @@ class Attention(nn.Module):
         if call.cache is not None:  # a block that shares keys writes the same again, or first on its stage
             k_bnsd, v_bnsd = call.cache.update(self.layer, k_bnsd, v_bnsd)
         options = {"options": ScoreOptions(self._soft_cap, self.sinks)} if self._has_options else {}
-        mixed_bnsd = call.attend[self._has_window](q_bnsd, k_bnsd, v_bnsd, **options)
+        mixed_bnsd = call.attend[int(self._has_window)](q_bnsd, k_bnsd, v_bnsd, **options)
         mixed_bsf = mixed_bnsd.transpose(1, 2).flatten(2)
         mixed: Tensor = self.output(mixed_bsf if gate_bsf is None else mixed_bsf * gate_bsf.sigmoid())
         return mixed
@@ -140,7 +140,7 @@ class Attention(nn.Module):
         self, q_bnsd: Tensor, kv_bsf: list[Tensor], call: ForwardContext
     ) -> tuple[Tensor, Tensor, Tensor]:
         """Queries, keys and values after norms and RoPE, given the outputs of ``kv_matrices``."""
-        rope = call.rope[self._has_window]
+        rope = call.rope[int(self._has_window)]  # the compiler of torch 2.11 takes no bool as an index
         if not kv_bsf:
             return apply_rope(q_bnsd, *rope) if self._rotates else q_bnsd, *call.shared_keys[self._has_window]
         k_bnsd = self._heads(kv_bsf[0] if self.key_norm is None else self.key_norm(kv_bsf[0]))

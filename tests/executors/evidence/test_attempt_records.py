@@ -75,7 +75,7 @@ def test_rewording_changes_nothing_after_a_quarantine(folder, wording, error):
     folder.quarantine(0, replace(AttemptFailure.from_error(error), message=wording))
     assert folder.quarantined() == {0: wording}
     assert folder.final_failures()[0].error_type == type(error).__name__
-    assert "tokenmill resume run (with the --set" in next_step({"g": folder}, [], [], "run")
+    assert "tokenmill resume run (if a fix above has a --set" in next_step({"g": folder}, [], [], "run")
 
 
 @pytest.mark.parametrize(
