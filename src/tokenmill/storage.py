@@ -582,7 +582,6 @@ class OutputFile(io.RawIOBase):
     """
 
     def __init__(self, url: str) -> None:
-        super().__init__()
         self.url = url
         self.num_bytes = 0
         self._digest = hashlib.sha256()

@@ -48,8 +48,8 @@ def gc(
             with use_repeated_modules(run_dir):
                 jobs = with_release(recipes.recipe_of_run(run["recipe"], locate_run_file(run_dir))).jobs
                 released = release_ports(run_dir, jobs, dry_run=dry_run)
-                for each in () if dry_run else released:
-                    folders_of(run_dir)[each.job].upgrade()
+            for each in () if dry_run else released:
+                folders_of(run_dir)[each.job].upgrade()
         orphans = collect(run_dir, executor, dry_run=dry_run)
     counts = {f"{each.job}.{each.port}": (each.num_files, each.num_bytes) for each in released} | totals(
         orphans

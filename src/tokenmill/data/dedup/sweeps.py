@@ -58,7 +58,7 @@ class _Scratch:
         self._folder, self._size = folder, 0
         with self._errors():
             # From Python 3.14 on the default buffer has 128 KB, which the memory budget does not count.
-            self._file = tempfile.TemporaryFile(dir=folder, prefix=".scratch-", buffering=4096)  # noqa: SIM115 - see close
+            self._file: Any = tempfile.TemporaryFile(dir=folder, prefix=".scratch-", buffering=4096)  # noqa: SIM115 - see close
 
     def write(self, *arrays: Array) -> int:
         """Append arrays; returns the offset of the first."""
