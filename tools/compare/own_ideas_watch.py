@@ -3,7 +3,6 @@
 import gc
 import os
 import time
-import warnings
 import weakref
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,12 +25,12 @@ class LiveBytes(TorchDispatchMode):
         self.peak = 0
         self._storages: weakref.WeakValueDictionary[int, UntypedStorage] = weakref.WeakValueDictionary()
         gc.collect()
-        with warnings.catch_warnings(action="ignore"):  # some objects warn when they are inspected
-            self._add(gc.get_objects())
+        self._add(gc.get_objects())
 
     def _add(self, values: list[Any]) -> None:
         for value in values:
-            if isinstance(value, Tensor) and value.is_cpu and not value.is_sparse:
+            # isinstance would ask each object for its class, at which some warn and a dead weak proxy raises
+            if issubclass(type(value), Tensor) and value.is_cpu and not value.is_sparse:
                 storage = value.untyped_storage()
                 self._storages[id(storage)] = storage
         self.peak = max(self.peak, sum(each.nbytes() for each in self._storages.values() if each.data_ptr()))

@@ -3,7 +3,6 @@
 import functools
 import gc
 import operator
-import warnings
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -154,9 +153,8 @@ def compare(world: World, setting: Setting) -> Compared | None:
 
 def _python_tensors() -> list[Tensor]:
     gc.collect()
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # some objects warn when they are inspected
-        tensors = [each for each in gc.get_objects() if isinstance(each, Tensor)]
+    # isinstance would ask each object for its class, at which some warn and a dead weak proxy raises
+    tensors = [each for each in gc.get_objects() if issubclass(type(each), Tensor)]
     # a compilation leaves tensors of a kind of its own behind, which have shapes and no memory
     return [each for each in tensors if not each.is_meta and not isinstance(each, FakeTensor)]
 

@@ -1,5 +1,6 @@
 """Estimates of a training: equal to numbers worked out by hand, and to what ranks really hold."""
 
+import weakref
 from dataclasses import replace
 
 import pytest
@@ -105,6 +106,7 @@ def assert_near(model: str, parallel: ParallelConfig, mesh: Mesh, dtype: str = "
 @pytest.mark.slow_except("moe-float32-full", "mamba-bfloat16-none")
 @pytest.mark.parametrize(("model", "dtype", "recompute"), ONE_RANK)
 def test_one_rank_holds_what_is_estimated(model: str, dtype: str, recompute: Recompute) -> None:
+    _dead_proxy = weakref.proxy(set())  # as other tests leave them in the memory that is searched
     assert_near(model, ParallelConfig(recompute=recompute), Mesh(), dtype)
 
 
