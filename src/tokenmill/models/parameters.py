@@ -185,7 +185,13 @@ class _Normal:
         if not self.deviation:
             return values.zero_()
         bound = 3 * self.deviation
-        return nn.init.trunc_normal_(values, std=self.deviation, a=-bound, b=bound, generator=generator)
+        # nn.init.trunc_normal_ changed its method after torch 2.11, and with it the weights of a seed.
+        # Drawing the whole tensor again in each round gives the values of torch 2.13 with every release.
+        values.normal_(std=self.deviation, generator=generator)
+        while (is_outside := values.abs() > bound).any():
+            redrawn = torch.empty_like(values).normal_(std=self.deviation, generator=generator)
+            values = redrawn.where(is_outside, values)
+        return values
 
 
 def constant(value: float) -> Initialiser:
