@@ -116,6 +116,7 @@ def test_the_time_is_added_up_by_folder(tmp_path):
         path.write_text(busy)
     command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "xdist", "-n", "1"]
     command += ["-o", f"pythonpath='{ROOT / 'tests/support'}'"]
+    command += [f"--basetemp={tmp_path / 'temporary'}"]  # else it removes the folders of earlier suites
     output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
     lines = output.partition("time by folder")[2].splitlines()[2:5]
     rows = {folder: (int(tests), float(cpu)) for tests, _, cpu, folder in map(str.split, lines)}
