@@ -299,15 +299,18 @@ def _drive_and_report(
     watcher: Watcher | None = None
     latest: list[JobStatus] = []
 
+    def save_options() -> None:
+        # If the driver dies while it submits, resume must not run the queued jobs on the login node.
+        if work.command:
+            save_command(run_dir, work.command)
+        save_placement(run_dir, placement)
+        save_notify_options(run_dir, notifier.options)
+        save_planned_seconds(run_dir, work.planned_seconds)
+
     def on_change(statuses: Sequence[JobStatus]) -> None:
         nonlocal watcher
         notifier.follow(statuses)
         if watcher is None:  # the run folder exists from the first call on
-            if work.command:
-                save_command(run_dir, work.command)
-            save_placement(run_dir, placement)
-            save_notify_options(run_dir, notifier.options)
-            save_planned_seconds(run_dir, work.planned_seconds)
             watcher = Watcher(run_dir)
         latest[:] = statuses
         views = None
@@ -328,6 +331,7 @@ def _drive_and_report(
                 retry_failed=work.retry_failed,
                 detach=work.detach,
                 relay=work.relay,
+                on_start=save_options,
                 on_change=on_change,
             )
             if watcher is not None and display.wants_views:  # a board stays, so it must show the end
