@@ -32,7 +32,7 @@ import reprlib
 import shlex
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Self
 
 import yaml
 
@@ -210,7 +210,7 @@ class Override(str):
     """The value as it was typed, or as it would be."""
     is_merge: bool
 
-    def __new__(cls, path: Path, value: Any, value_text: str, is_merge: bool) -> "Override":
+    def __new__(cls, path: Path, value: Any, value_text: str, is_merge: bool) -> Self:
         """Join the parts; ``value_text`` must parse to ``value``."""
         sign = "+=" if is_merge else "="
         self = super().__new__(cls, f"{'.'.join(path)}{sign}{value_text}")
@@ -280,8 +280,8 @@ class Override(str):
 
 
 # Programs may write the overrides that they get into YAML, which refuses unknown subclasses of str.
-yaml.SafeDumper.add_representer(Override, lambda dumper, text: dumper.represent_str(str(text)))
-yaml.Dumper.add_representer(Override, lambda dumper, text: dumper.represent_str(str(text)))
+yaml.SafeDumper.add_multi_representer(Override, lambda dumper, text: dumper.represent_str(str(text)))
+yaml.Dumper.add_multi_representer(Override, lambda dumper, text: dumper.represent_str(str(text)))
 
 
 def parse_overrides(overrides: Iterable[str] | None) -> list[Override]:

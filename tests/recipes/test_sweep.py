@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill import recipes
+from tokenmill import config, recipes
 from tokenmill.errors import ConfigError
 from tokenmill.executors.graph import lay_out
+from tokenmill.recipes.keys.short import expand_overrides
 
 RATE = "jobs.train.config.schedule.peak_learning_rate"
 SEED = "jobs.train.config.seed"
@@ -188,3 +189,9 @@ def test_an_unknown_key_of_the_section_is_reported_with_its_line(tmp_path):
     with pytest.raises(ConfigError, match="did you mean 'seed'") as caught:
         load(name=str(path))
     assert caught.value.where == f"{path} line 2: jobs.train.config.sed"
+
+
+def test_a_swept_input_keeps_the_spelling_of_a_number():
+    values = config.parse_yaml("inputs: {documents: null}", "example")
+    (swept,) = expand_overrides(values, recipes.overrides_of_options(["documents=007,1.10,2024"]))
+    assert swept.value == ["007", "1.10", 2024]

@@ -101,6 +101,21 @@ class SweepSection:
     place: Place
 
 
+class _SweepOption(Override):
+    """The override of a ``--sweep``, which remembers its values as they were typed."""
+
+    typed: Sequence[str] = ()
+
+    def with_path(self, path: config.Path) -> Override:
+        """As ``Override.with_path``; if a short key turns out to be an input, 007 and 1.10 are folders."""
+        values = list(self.value)
+        for index, text in enumerate(self.typed):
+            is_respelled = isinstance(values[index], int | float) and _show(values[index]) != text
+            if is_respelled and path[1:2] == ("inputs",):
+                values[index] = text
+        return Override(path, values, config.format_value(values, self.origin), self.is_merge)
+
+
 def overrides_of_options(options: Sequence[str]) -> list[Override]:
     """Return the overrides that the options ``--sweep KEY=A,B,C`` stand for.
 
@@ -112,7 +127,7 @@ def overrides_of_options(options: Sequence[str]) -> list[Override]:
     Raises:
         ConfigError: an option is malformed, or two have the same key.
     """
-    swept: dict[str, list[Any]] = {}
+    swept: dict[str, Override] = {}
     for option in options:
         key, equals, text = option.partition("=")
         key = key.strip()
@@ -126,12 +141,19 @@ def overrides_of_options(options: Sequence[str]) -> list[Override]:
             fix = "give all its values in one --sweep"
             raise ConfigError("a key is swept twice", where=where, got=key, fix=fix)
         try:
-            swept[key] = [Override.parse(f"{key}={item}").value for item in _split(text, where)]
+            swept[key] = _parse_option(key, _split(text, where))
         except ConfigError as error:
             raise ConfigError(
                 error.what, where=where, expected=error.expected, got=error.got, fix=error.fix
             ) from None
-    return overrides_of_mapping(swept)
+    return list(swept.values())
+
+
+def _parse_option(key: str, typed: Sequence[str]) -> Override:
+    (plain,) = overrides_of_mapping({key: [Override.parse(f"{key}={text}").value for text in typed]})
+    option = _SweepOption(plain.path, plain.value, plain.value_text, plain.is_merge)
+    option.typed = typed
+    return option
 
 
 def overrides_of_mapping(sweep: Mapping[str, Any]) -> list[Override]:
