@@ -309,9 +309,15 @@ def test_interrupt_says_how_to_continue(world, monkeypatch):
 
 
 def test_the_executor_is_remembered_before_anything_is_launched(world, monkeypatch):
-    monkeypatch.setattr("tokenmill.executors.control.driver.poll_until_done", lambda *_: sys.exit(137))
-    assert run(executor="local").exit_code == 137
-    assert json.loads((world / "run ü" / "placement.json").read_text())["executor"] == "local"
+    remembered = []
+
+    def tick(driver):
+        remembered.append(json.loads((world / "run ü" / "placement.json").read_text())["executor"])
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("tokenmill.executors.control.driver.Driver.tick", tick)
+    run(executor="local")
+    assert remembered == ["local"]
 
 
 def test_resume_remembers_the_executor(world):

@@ -44,6 +44,7 @@ from tokenmill.executors.backends.capabilities import FreezesCode, HasSite
 from tokenmill.executors.backends.torchrun import TorchrunExecutor
 from tokenmill.executors.control.controller import check_kind, hand_over, leave_gate
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.control.polling import RunObserver
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.inputs.task_limit import describe_task_limits
@@ -293,19 +294,22 @@ def drive_run(
         raise
 
 
+def _save_options(
+    work: DriverArguments, run_dir: str, placement: PlacementOptions, notifier: Notifier
+) -> None:
+    """Store the options for ``resume``, which without them would run the jobs on the login node."""
+    if work.command:
+        save_command(run_dir, work.command)
+    save_placement(run_dir, placement)
+    save_notify_options(run_dir, notifier.options)
+    save_planned_seconds(run_dir, work.planned_seconds)
+
+
 def _drive_and_report(
     work: DriverArguments, run_dir: str, placement: PlacementOptions, notifier: Notifier, output: Output
 ) -> None:
     watcher: Watcher | None = None
     latest: list[JobStatus] = []
-
-    def save_options() -> None:
-        # If the driver dies while it submits, resume must not run the queued jobs on the login node.
-        if work.command:
-            save_command(run_dir, work.command)
-        save_placement(run_dir, placement)
-        save_notify_options(run_dir, notifier.options)
-        save_planned_seconds(run_dir, work.planned_seconds)
 
     def on_change(statuses: Sequence[JobStatus]) -> None:
         nonlocal watcher
@@ -331,8 +335,7 @@ def _drive_and_report(
                 retry_failed=work.retry_failed,
                 detach=work.detach,
                 relay=work.relay,
-                on_start=save_options,
-                on_change=on_change,
+                on_change=RunObserver(lambda: _save_options(work, run_dir, placement, notifier), on_change),
             )
             if watcher is not None and display.wants_views:  # a board stays, so it must show the end
                 display.tick(latest, watcher.poll(latest))

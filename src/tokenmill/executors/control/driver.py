@@ -81,7 +81,6 @@ def run_recipe(
     *,
     retry_failed: bool = False,
     on_change: Callable[[Sequence[JobStatus]], None] = lambda statuses: None,
-    on_start: Callable[[], None] = lambda: None,
     detach: bool = False,
     relay: Callable[[], bool] | None = None,
 ) -> list[JobStatus]:
@@ -94,7 +93,6 @@ def run_recipe(
         retry_failed: release shards from quarantine first.
         on_change: called with the state of all jobs after every tick, and from another thread while the
             executor ``local`` works on a job.
-        on_start: called once the run folder is prepared and locked, before anything is launched.
         detach: submit what can be queued and return; only for executors that queue.
         relay: given if this driver succeeds another one, whose launches then count; once it returns true,
             the driver returns and leaves queued jobs in place.
@@ -118,7 +116,6 @@ def run_recipe(
             withdraw_changed_requests(run_url, nodes, executor, is_resume=retry_failed)
         prepare_run(recipe, run_url, nodes, retry_failed=retry_failed, is_successor=relay is not None)
         prepare_code(run_url, nodes, executor, is_successor=relay is not None)
-        on_start()
         complete = refresh_latest(run_url)
         failed_before = [] if relay else [name for name, node in nodes.items() if node.folder.quarantined()]
         driver = Driver(nodes, executor, lock)

@@ -3,6 +3,7 @@
 import contextlib
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 from tokenmill import storage
@@ -20,6 +21,18 @@ _PAUSE_FACTOR = 3.0
 """Ratio of the pause to the duration of a poll, which is a hundred requests on an object store."""
 _STORE_PAUSE_SECONDS = 2.0
 """Minimum pause for runs on an object store, where every poll costs money."""
+
+
+@dataclass(frozen=True)
+class RunObserver:
+    """An ``on_change`` of ``run_recipe`` that also acts once the run folder exists, before any launch."""
+
+    on_start: Callable[[], None]
+    on_change: Callable[[Sequence[JobStatus]], None]
+
+    def __call__(self, statuses: Sequence[JobStatus]) -> None:
+        """Pass the state of all jobs on."""
+        self.on_change(statuses)
 
 
 class _Driver(Protocol):
@@ -43,6 +56,8 @@ def poll_until_done(
     should_detach: Callable[[], bool] | None,
 ) -> None:
     """Tick until nothing is left to do or ``should_detach`` returns true; arguments as in ``run_recipe``."""
+    if isinstance(on_change, RunObserver):
+        on_change.on_start()
     try:
         if _poll(driver, run_url, on_change, should_detach) and not driver.executor.queues:
             driver.end_leftovers()
