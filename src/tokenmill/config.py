@@ -224,7 +224,7 @@ class Override(str):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Keep the fields in a copy or a pickle."""
-        return type(self), (self.path, self.value, self.value_text, self.is_merge)
+        return type(self), (self.path, self.value, self.value_text, self.is_merge), vars(self)
 
     @classmethod
     def parse(cls, text: str) -> "Override":

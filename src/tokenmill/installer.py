@@ -39,7 +39,7 @@ def extra_hint(extra: str) -> str:
 
 
 def upgrade_hint() -> str:
-    """Return the way to a later tokenmill, from the source that the installer has recorded (PEP 610)."""
+    """Return the upgrade command, for the source that the installer has recorded (PEP 610)."""
     source = json.loads(_read_metadata("direct_url.json") or "{}")
     if "vcs_info" in source:
         return install_hint("--upgrade", f"tokenmill @ {source['vcs_info']['vcs']}+{source['url']}")

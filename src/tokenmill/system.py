@@ -218,7 +218,7 @@ def _read_field(path: str, name: str) -> str:
 
 
 def _read_sysctl(name: str) -> str:
-    """Return a text of the kernel of macOS; empty if it has none of that name."""
+    """Return a sysctl string of macOS; empty if there is none of that name."""
     import ctypes
 
     value = ctypes.create_string_buffer(256)

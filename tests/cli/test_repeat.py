@@ -85,7 +85,8 @@ def package(tmp_path, monkeypatch):
     os.umask(umask)
 
 
-def test_the_record_has_what_a_citation_needs_and_no_secret():
+def test_the_record_has_what_a_citation_needs_and_no_secret(monkeypatch):
+    monkeypatch.setattr("tokenmill.executors.record.software._find_loaded_commit", find_commit)  # uncached
     mill(
         "run mine.yaml --run-dir run --set jobs.first.config.address=https://me:hunter2hunter2@example.org/a"
     )

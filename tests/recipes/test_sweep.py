@@ -1,5 +1,6 @@
 """A sweep has the jobs of single runs with its values, each once, and bad sweeps are refused on loading."""
 
+import copy
 from pathlib import Path
 
 import pytest
@@ -193,5 +194,6 @@ def test_an_unknown_key_of_the_section_is_reported_with_its_line(tmp_path):
 
 def test_a_swept_input_keeps_the_spelling_of_a_number():
     values = config.parse_yaml("inputs: {documents: null}", "example")
-    (swept,) = expand_overrides(values, recipes.overrides_of_options(["documents=007,1.10,2024"]))
+    overrides = recipes.overrides_of_options(["documents=007,1.10,2024"])
+    (swept,) = expand_overrides(values, copy.deepcopy(overrides))
     assert swept.value == ["007", "1.10", 2024]

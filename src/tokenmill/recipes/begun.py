@@ -161,7 +161,7 @@ def read_pins(job: Job) -> tuple[str, ...]:
 
 
 def select_size_pins(pins: Sequence[str]) -> list[str]:
-    """Return the pins that hold against the input ``size``; the others hold against a checkpoint's model."""
+    """Return the pins that override the input ``size``; the others override a checkpoint's model."""
     from tokenmill.models.continued import is_model_pin  # deferred: few runs get here
 
     return [key for key in pins if not is_model_pin(key)]

@@ -19,7 +19,7 @@ class ReachesQueue(Protocol):
         """Return the queue's answer about some submissions; None: wait as long as for a submission."""
 
     def share_query(self, answers: Sequence[QueueAnswer], unreadable: tuple[type[Exception], ...]) -> None:
-        """Let unread answers share one query; the errors ``unreadable`` of one do not reach the others."""
+        """Batch the pending queries; an error of the types ``unreadable`` affects only its own answer."""
 
     def cancel_queued(self, name: str, owner: str) -> None:
         """Cancel the jobs of this name; raises SubmissionError if the scheduler refuses."""

@@ -191,9 +191,9 @@ def next_step(
     failed_before: Sequence[str],
     run_url: str,
 ) -> str:
-    """Return the fix for a run that has failed; ``failed_before`` are the jobs that had at the start."""
+    """Return the fix for a failed run; ``failed_before`` are jobs that had already failed at the start."""
     by_job = {name: folder.final_failures() for name, folder in folders.items()}
-    fix = f"{resume_command(run_url)} (if a fix above has a --set: the command of this run again, with it)"
+    fix = f"{resume_command(run_url)} (if a fix above has a --set, add it to your original command instead)"
     if any(by_job.values()) or not refusals:  # a refused job has no logs
         fix = f"tokenmill logs {shlex.quote(run_url)} --failed; then {fix}"
     if old := [name for name in failed_before if by_job.get(name)]:

@@ -27,7 +27,7 @@ PATIENCE_SECONDS = 20.0
 MAX_SKEW_SECONDS = 1.0
 """Clock skew above which a warning is logged."""
 TIMEOUT_KEY = "roll_call_timed_out"
-"""Key in the record of a rank that has waited for others in vain."""
+"""Key in the record of a rank that timed out waiting for other ranks."""
 _ROSTER = "roster"
 
 
@@ -195,7 +195,7 @@ def _check(task: Task, own: Mapping[str, Any], ranks: Mapping[int, Mapping[str, 
 
 def _agree(own: Mapping[str, Any], other: Mapping[str, Any], key: str) -> bool:
     if key == "code_digest" and other.get(key) == "":
-        # Its node's first rank answers for it, and `check_code` catches one with another installation.
+        # The node's first rank reports the digest; `check_code` catches a rank of another installation.
         return True
     if key == "code_digest" and all(other.get(name) == own[name] for name in ("host", "installation")):
         return True  # both have read the same files, perhaps during an edit

@@ -129,7 +129,7 @@ def _accept_changes(run_url: str, readers: Mapping[str, Sequence[JobFolder]]) ->
         for url in sorted(planned & changed.keys()):
             del changed[url]
             _log.warning(
-                "%s has changed, and the complete job %s is based on its earlier version: put that back, "
+                "if %s was replaced, the complete job %s is based on its earlier version: put that back, "
                 "or choose another --run-dir",
                 url,
                 folder.job.name,
@@ -144,7 +144,11 @@ def _accept_changes(run_url: str, readers: Mapping[str, Sequence[JobFolder]]) ->
 
 
 def _replaced_files(folder: JobFolder) -> list[FileInfo]:
-    """Current state of the files of quarantined shards that are no longer of their planned version."""
+    """Current state of the files of quarantined shards that are not known to be of their planned version.
+
+    Of a long list of remote files the plan knows neither sizes nor tags, and a repaired file may keep its
+    date. Such files count as replaced: repeating a few shards is better than mixing two versions.
+    """
     failed = {
         shard for shard, failure in folder.final_failures().items() if failure.error_type in _ERROR_TYPES
     }
@@ -183,7 +187,7 @@ def _renew_files(folder: JobFolder, changed: Mapping[str, FileInfo]) -> None:
         folder.withdraw_commit(shard)
     _rewrite_plan(folder, changed)
     _log.warning(
-        "job %s: continues with the new version of %s; finished shards that are repeated for it: %d",
+        "job %s: continues with the current version of %s; finished shards that are repeated for it: %d",
         folder.job.name,
         describe_changes(sorted(renewed)),
         len(stale),

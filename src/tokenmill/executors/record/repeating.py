@@ -92,7 +92,7 @@ def begin_repetition(run_url: str, new_url: str) -> None:
 
 
 def _limit_permissions(run_url: str, new_url: str) -> None:
-    """Take from a new folder the permissions of other accounts that the repeated one lacks."""
+    """Limit other accounts' permissions on the new folder to those on the original."""
     if not storage.is_local(run_url) or not storage.is_local(new_url) or read_record(new_url).repeats:
         return
     folder = storage.local_path(new_url)
