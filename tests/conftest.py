@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import fcntl
 import functools
 import gc
 import importlib
@@ -20,6 +21,7 @@ import hypothesis
 import pytest
 import typer.main
 from folder_times import FolderTimes
+from hypothesis.internal.conjecture import providers
 from own_home import enter_empty_home, remove_downloads
 from slow_parts import choose_part
 
@@ -43,6 +45,8 @@ hypothesis.settings.register_profile(
     "steady", derandomize=True, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("steady")
+# Hypothesis would parse every imported module for constants, so its examples would depend on the other tests.
+providers.is_local_module_file = lambda path: False
 gc.set_threshold(50_000)  # collecting tests creates millions of objects and no garbage
 
 FAKE_PROGRAMS = Path(__file__).parent / "fake_slurm" / "bin"
@@ -92,6 +96,8 @@ class FakeSlurm:
 
     def stop(self, seconds: float = 20) -> bool:
         """Cancel everything; returns whether the scheduler ended in time."""
+        if not (self.state / "queue.json").exists():
+            return True
         for program in ("scancel", "squeue"):
             self.mend(program)
         (self.state / "config.json").write_text(json.dumps({"kill_wait_seconds": 0.2}))
@@ -137,6 +143,17 @@ def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
             if case.callspec.id not in mark.args:
                 case.add_marker(pytest.mark.slow)
     return made
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
+    """Let workers take turns at a file, so that in a fresh clone only one compiles it and its imports."""
+    if not isinstance(collector, pytest.File):
+        return (yield)
+    with collector.path.open("rb") as file:
+        with contextlib.suppress(OSError):  # some network file systems have no such locks
+            fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_collection_finish() -> None:

@@ -474,7 +474,3 @@ def run(program: str, words: Sequence[str]) -> int:
     except FakeError as error:
         print(error, file=sys.stderr)
         return error.code
-
-
-if __name__ == "__main__":
-    sys.exit(run(sys.argv[1], sys.argv[2:]))

@@ -4,11 +4,11 @@ $FAKE_SLURM_STATE/
     config.json      settings, see Settings; a test writes it
     fail/sbatch.json how the next calls of a program fail, see programs.py
     queue.json       every submission and every task
+    answer-*         stored answers to queries, see run_program.sh
     scripts/12.sh    batch scripts as they were at submission
     steps/12/345     processes of running srun steps, so that step signals find them
 """
 
-import dataclasses
 import fcntl
 import json
 import os
@@ -196,7 +196,7 @@ def opened() -> Iterator[Queue]:
         before = path.read_text() if path.exists() else ""
         queue = _decode(before) if before else Queue()
         yield queue
-        after = json.dumps(dataclasses.asdict(queue))
+        after = json.dumps(queue, default=vars)
         if after != before:
             (folder / "queue.json.new").write_text(after)
             (folder / "queue.json.new").replace(path)

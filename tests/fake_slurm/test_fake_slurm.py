@@ -105,10 +105,11 @@ def test_a_time_limit_warns_then_ends_the_job(fake_slurm: Any, tmp_path: Path) -
 def test_a_step_signal_reaches_only_steps(fake_slurm: Any, tmp_path: Path) -> None:
     fake_slurm.configure(minute_seconds=1.0)
     rank, script = tmp_path / "rank.sh", tmp_path / "job.sh"
-    rank.write_text("trap 'echo rank warned; exit 0' USR1; for i in $(seq 100); do sleep 0.05; done")
+    rank.write_text("trap 'echo rank warned; exit 0' USR1; for i in $(seq 600); do sleep 0.05; done")
     script.write_text(f'#!/bin/bash\ntrap "echo shell warned" USR1\nsrun -n 2 bash "{rank}"\n')
     log = tmp_path / "log"
-    job = call("sbatch", "--parsable", "--time=1", "--signal=USR1@30", "-o", str(log), str(script)).strip()
+    # after four seconds, since srun must have started on a busy machine too
+    job = call("sbatch", "--parsable", "--time=20", "--signal=USR1@960", "-o", str(log), str(script)).strip()
     wait(job)
     assert log.read_text().splitlines() == ["rank warned"] * 2
 

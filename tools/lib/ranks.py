@@ -93,6 +93,7 @@ class Ranks:
 def _serve(rank: int, pipe: "multiprocessing.connection.Connection[Any, Any]") -> None:
     torch.set_num_threads(1)
     gc.freeze()  # else every full collection walks through all of torch
+    gc.set_threshold(50_000)
     warnings.simplefilter("error")
     # torch's compiler causes these itself: when it is imported, and when it inspects a block's input
     warnings.filterwarnings("ignore", "The .grad attribute of a Tensor that is not a leaf", UserWarning)
