@@ -137,6 +137,8 @@ def _read_range(url: str, keys: range) -> Any:
         groups = [
             at for at, span in enumerate(spans) if span and span.min < keys.stop and span.max >= keys.start
         ]
+        if not groups:  # pyarrow 18 raises an error for an empty list
+            return reader.schema_arrow.empty_table()
         table = reader.read_row_groups(groups, use_threads=False)
     found = table["key"].to_numpy()
     return table.filter((found >= keys.start) & (found < keys.stop))
