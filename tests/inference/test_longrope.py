@@ -55,10 +55,13 @@ def engine(theirs: transformers.Phi3ForCausalLM, tmp_path_factory: pytest.TempPa
 
 @pytest.fixture(scope="module")
 def wanted(theirs: transformers.Phi3ForCausalLM) -> list[tuple[int, ...]]:
-    texts = [
-        theirs.generate(torch.tensor([ids]), max_new_tokens=NUM_NEW, do_sample=False)[0] for ids in PROMPTS
-    ]
-    return [tuple(text[len(ids) :].tolist()) for ids, text in zip(PROMPTS, texts, strict=True)]
+    # Whole passes, since generate of transformers 5.5 goes wrong where the long factors begin.
+    texts = [list(ids) for ids in PROMPTS]
+    with torch.no_grad():
+        for text in texts:
+            for _ in range(NUM_NEW):
+                text.append(int(theirs(torch.tensor([text]), use_cache=False).logits[0, -1].argmax()))
+    return [tuple(text[-NUM_NEW:]) for text in texts]
 
 
 def test_texts_of_a_batch(engine: Engine, wanted: list[tuple[int, ...]]) -> None:

@@ -29,7 +29,8 @@ class StepProfiler:
         activities = [ProfilerActivity.CPU]
         if torch.cuda.is_available():
             activities.append(ProfilerActivity.CUDA)
-        with profile(activities=activities) as profiler:
+        # There is only one cycle; without acc_events, torch 2.11 warns that earlier ones are lost.
+        with profile(activities=activities, acc_events=True) as profiler:
             yield
         with tempfile.TemporaryDirectory() as folder:
             path = Path(folder) / "trace.json"
