@@ -54,10 +54,11 @@ def test_a_tokenizer_like_llama_2s_gets_no_stray_spaces():
     made.decoder = decoders.Sequence([decoders.Replace("▁", " "), decoders.Fuse(), decoders.Strip(" ", 1, 0)])
     grown = add_tokens(Tokenizer(made.to_str().encode()), NewTokens(tokens=("abc",)))
     assert grown.tokenizer.encode("a abc, b") == [1, 2, 6, 5, 1, 3]
-    assert grown.warnings == ()
     if Version(tokenizers.__version__) < Version("0.23"):
+        assert "changes the spaces" in grown.warnings[0]
         pytest.skip("tokenizers 0.22 decodes an added token without the space that its normalizer prepends")
     assert grown.tokenizer.decode([1, 2, 6, 5, 1, 3]) == "a abc, b"
+    assert grown.warnings == ()
 
 
 def test_thousands_of_tokens_are_left_to_the_exact_encoder():
