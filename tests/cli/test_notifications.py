@@ -378,11 +378,12 @@ def test_status_of_what_runs_shows_its_time(world):
         while "running" not in (line := driver.stderr.readline()):
             assert line, "the driver ended early"
         deadline = time.monotonic() + 120
-        value: dict = {}
-        while not (value and value["jobs"][0]["alive"] == value["jobs"][0]["running"] == 2):
-            assert time.monotonic() < deadline, value
+        counts = None
+        while counts != (2, 2, {"running": 2}):  # from different files, which a worker writes in turn
+            assert time.monotonic() < deadline, counts
             value = json.loads(invoke("status", "run", "--json").stdout)
-        assert value["jobs"][0]["usage"]["attempts"] == {"running": 2}
+            job = value["jobs"][0]
+            counts = job["alive"], job["running"], job["usage"]["attempts"]
         assert value["usage"]["task_seconds"] > 0
         following = [sys.executable, "-m", "tokenmill.cli"]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
