@@ -26,8 +26,9 @@ RELEASES = (
     Release("0.2", "57a3b5edd613ce85f050eca9e753451dd4bb799c"),
     Release("0.3", "88484d0b3fa664df0dd034049f44566d60ed5beb"),
     Release("0.4", "934c0581eb76165fae8d7c714f684976e4c05f00"),
-    # It was given out without a number of its own; the changelog has its changes under 0.5.0.
+    # These were given out without numbers of their own; the changelog has their changes under 0.5.0.
     Release("c0bf1b7", "c0bf1b7393a361deee1836625476c150aa13ad77"),
+    Release("de19a9d", "de19a9d906fe9afc26030398d59c6a24258e5e58"),
 )
 
 
