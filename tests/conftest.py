@@ -46,7 +46,7 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("steady")
 # Hypothesis would parse every imported module for constants, so its examples would depend on the other tests.
-providers.is_local_module_file = lambda path: False
+pytest.MonkeyPatch().setattr(providers, "is_local_module_file", lambda path: False)
 gc.set_threshold(50_000)  # collecting tests creates millions of objects and no garbage
 
 FAKE_PROGRAMS = Path(__file__).parent / "fake_slurm" / "bin"

@@ -7,8 +7,11 @@ run() { # an imported module has bytecode, unlike a script
         'import sys; sys.path.insert(0, sys.argv[1]); from fake_programs import run; sys.exit(run(sys.argv[2], sys.argv[3:]))' \
         "${0%/*}/.." "$program" "$@"
 }
-digest() {
-    { printf '%s\n' "$program" "$@" && cat "$state/config.json" "$queue"; } 2>/dev/null | md5sum
+digest() { # under the queue's lock, since a job starts before the queue says so
+    { printf '%s\n' "$program" "$@" && flock "$state/lock" cat "$state/config.json" "$queue"; } 2>/dev/null | md5sum
+}
+has_crashed() {
+    [ "$code" -ge 126 ] || { [ "$code" != 0 ] && grep -q '^Traceback' "$answer-$$.err"; }
 }
 
 case "$program $*" in
@@ -17,16 +20,17 @@ squeue*--format=*) queue=$state/queue.json ;;
 sinfo* | scontrol*'show config' | scontrol*'show partition') queue=/dev/null ;;
 *) run "$@" ;;
 esac
+command -v flock >/dev/null || run "$@"
 if [ ! -d "$state" ] || [ -e "$state/fail/$program.json" ] || ! key=$(digest "$@" 2>/dev/null); then run "$@"; fi
 
 answer=$state/answer-${key%% *}
 if [ ! -e "$answer" ]; then
     (run "$@") >"$answer-$$.out" 2>"$answer-$$.err"
-    echo "$$ $?" >"$answer-$$"
-    if [ "$(digest "$@")" = "$key" ] && [ ! -e "$state/fail/$program.json" ]; then
+    code=$? writer=$$
+    echo "$writer $code" >"$answer-$$"
+    if ! has_crashed && [ "$(digest "$@")" = "$key" ] && [ ! -e "$state/fail/$program.json" ]; then
         ln "$answer-$$" "$answer" 2>/dev/null
     fi
-    read -r writer code <"$answer-$$"
 else
     read -r writer code <"$answer"
 fi
