@@ -34,6 +34,8 @@ EventKind = Literal[
     "code_changed",
     "no_heldout",
     "tracker_outage",
+    "obstacle",
+    "worker_lost",
 ]
 _log = logging.getLogger("tokenmill.events")
 

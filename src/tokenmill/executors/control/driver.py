@@ -19,13 +19,14 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from tokenmill import storage
-from tokenmill.errors import ConfigError, JobError, QueueFullError, SubmissionError
+from tokenmill.errors import ConfigError, JobError, SubmissionError
 from tokenmill.executors.backends.capabilities import KeepsQueueView
 from tokenmill.executors.backends.gpus import SharesGpus
 from tokenmill.executors.changes import renew_plan
 from tokenmill.executors.control.changed_requests import withdraw_changed_requests
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
 from tokenmill.executors.control.job_progress import JobProgress
+from tokenmill.executors.control.obstacles import ObstacleWatch
 from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.control.polling import poll_until_done
 from tokenmill.executors.control.postmortem import (
@@ -65,10 +66,6 @@ __all__ = ["Driver", "run_recipe"]
 
 _log = logging.getLogger("tokenmill.driver")
 _MAX_BACKOFF_SECONDS = 300.0
-_OBSTACLE_POLLS = 3
-"""Polls in a row that must show the same obstacle: SLURM revises its reasons."""
-_FULL_QUEUE_POLLS = 4
-"""Polls between two tries at a full queue."""
 _EXCLUSION_POLLS = 10
 _FOLD_SECONDS = 30.0
 _LEFTOVER_SECONDS = 5.0
@@ -177,6 +174,7 @@ class Driver:
         }
         self._complete: dict[str, JobStatus] = {}
         self._scheduler_outage = SchedulerOutage(self._lock.run_url, clock)
+        self._obstacles = ObstacleWatch(executor, clock)
         self.is_queued = False
         self.launch_seconds = 0.0
         self._clock = clock
@@ -252,7 +250,7 @@ class Driver:
             return False
         running = [launch for launch in running if self._is_alive(progress, launch)]
         for launch in running:
-            self._clear_obstacle(progress, launch)
+            self._obstacles.check(progress, launch)
             self._widen(node, launch)
         if running or not self._are_settled(progress, live):
             return True
@@ -302,31 +300,6 @@ class Driver:
         progress.presumed_dead.add(launch.token)
         self.executor.cancel([launch])
         return False
-
-    def _clear_obstacle(self, progress: JobProgress, launch: Launch) -> None:
-        """Cancel a launch that the scheduler holds or can never start; warn if the user has to act."""
-        obstacle = self._scheduler.obstacle(launch) if self._scheduler else None
-        before, count = progress.obstacles.get(launch.token, (None, 0))
-        count = count + 1 if obstacle == before else 1
-        progress.obstacles[launch.token] = obstacle, count
-        if obstacle is None or count != _OBSTACLE_POLLS:
-            return
-        name, asked = launch.folder.job.name, launch.asked
-        if obstacle.action == "wait":
-            _log.warning("job %s waits, perhaps until you or an administrator act: %s", name, obstacle.reason)
-            return
-        self.executor.cancel([launch])
-        if obstacle.action == "relaunch":
-            _log.warning("job %s is held (%s), and is submitted again", name, obstacle.reason)
-            return
-        error = SubmissionError(
-            "the job can never start",
-            where=f"job {name}, with time_seconds={asked.time_seconds}, memory_bytes={asked.memory_bytes}, "
-            f"cpus={asked.cpus}, gpus={asked.gpus}",
-            got=obstacle.reason,
-            fix=f"ask for less: --set jobs.{name}.resources.KEY=VALUE; or name another partition in the site",
-        )
-        _refuse(name, progress, error)
 
     def _widen(self, node: Node, launch: Launch) -> None:
         """Cancel a launch that was queued on a guess which the parents' outputs have proved too small."""
@@ -410,12 +383,8 @@ class Driver:
             if not launch.num_tasks:  # it waits for GPUs
                 return True
             self.executor.launch(launch)
-        except QueueFullError:
-            progress.not_before = self._clock() + _FULL_QUEUE_POLLS * self.executor.poll_seconds
-            return True
         except SubmissionError as error:
-            _refuse(node.job.name, progress, error)
-            return False
+            return self._obstacles.tolerates(progress, launch, error)
         check_recorded(launch, self.executor)
         self.launch_seconds += time.monotonic() - began
         live.add(launch.token)
@@ -493,12 +462,6 @@ class Driver:
     def refusals(self) -> list[SubmissionError]:
         """Reasons for which the scheduler will not run some jobs."""
         return [progress.refusal for progress in self._progress.values() if progress.refusal]
-
-
-def _refuse(name: str, progress: JobProgress, error: SubmissionError) -> None:
-    """Give up one job and its children; the others continue."""
-    progress.lost, progress.refusal = True, error
-    _log.warning("job %s: %s: %s", name, error.what, error.got)
 
 
 def _backoff(idle: int, poll_seconds: float) -> float:
