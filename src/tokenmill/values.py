@@ -456,6 +456,11 @@ def added(default: T) -> T:
     return field(default=default, metadata={_ADDED: True})
 
 
+def added_mapping() -> Any:
+    """Declare an ``added`` field whose default is an empty mapping."""
+    return field(default_factory=dict, metadata={_ADDED: True})
+
+
 def changed(default: T, *, was: T, is_added: bool = False) -> T:
     """Declare a field whose default was another one in an earlier release.
 
@@ -486,7 +491,8 @@ def _recorded_fields(value: Any, former_defaults: bool) -> Iterator[tuple[str, A
     for item in dataclasses.fields(value):
         inner = getattr(value, item.name)
         marks = item.metadata
-        is_left_out = not item.init or (_ADDED in marks and inner == item.default)
+        default = {} if item.default_factory is dict else item.default
+        is_left_out = not item.init or (_ADDED in marks and inner == default)
         if former_defaults and _WAS in marks:
             inner = marks[_WAS] if inner == item.default else inner
             is_left_out = marks[_WAS_ADDED] and inner == marks[_WAS]

@@ -35,7 +35,7 @@ from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.quota.layout import output_subfolder, reference_to
 from tokenmill.executors.record.fields import RunChoices
 from tokenmill.telemetry import Counters, ProgressMeter, Report
-from tokenmill.values import check_range
+from tokenmill.values import added, check_range
 
 __all__ = [
     "GangPart",
@@ -154,6 +154,8 @@ class Resources:
     node_groups: tuple[int, ...] = ()
     """Sizes of the groups of consecutive ranks that should share a node. Unless a recipe gives them, they
     are the tensor and the expert parallel groups of the job's config."""
+    section: str = added("")
+    """Name among the site's ``sections`` that places this job; empty: it is placed as a CPU or a GPU job."""
 
     def __post_init__(self) -> None:
         check_range(self, "tasks", "cpus", "gpus", "memory_bytes", "time_seconds", at_least=0)
@@ -288,8 +290,11 @@ class Job:
                 )
 
     def recorded(self) -> dict[str, Any]:
-        """Return the values for a run folder; earlier releases would refuse an empty ``allow_modules``."""
-        return {key: value for key, value in asdict(self).items() if value or key != "allow_modules"}
+        """Return the values for a run folder, without the empty ones that earlier releases would refuse."""
+        values = {key: value for key, value in asdict(self).items() if value or key != "allow_modules"}
+        if not self.resources.section:
+            del values["resources"]["section"]
+        return values
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,13 +1,16 @@
 """Configuration of a cluster: the values of ``slurm/<site>.yaml``."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.tracking import TrackingConfig
 from tokenmill.executors.sites.container import Container, other_form
-from tokenmill.values import build
+from tokenmill.executors.job import Resources
+from tokenmill.executors.sites.flags import check_flags, override_flags, with_dashes, without_gpus
+from tokenmill.executors.sites.section import NUMBERS, SiteSection
+from tokenmill.values import added, added_mapping, build, check_range, nearest
 
 __all__ = ["Mail", "Site"]
 
@@ -84,6 +87,38 @@ class Site:
     """Price of a GPU-hour, in the same currency."""
     tracking: Mapping[str, Any] = field(default_factory=dict)
     """Defaults for the section ``tracking`` of every recipe."""
+    cluster: str = added("")
+    """SLURM's name of the cluster that runs the jobs; empty: that of the login node."""
+    cores_per_node: int = added(0)
+    """Cores of a node that jobs can use; 0: ask SLURM."""
+    gpus_per_node: int = added(0)
+    """GPUs of a node; 0: ask SLURM."""
+    memory_bytes_per_node: int = added(0)
+    """Memory of a node that jobs can use, in bytes; 0: ask SLURM."""
+    whole_nodes: bool | None = added(None)
+    """Whether jobs get whole nodes, whatever they ask for; null: ask SLURM."""
+    max_jobs: int = added(0)
+    """Jobs of a user that may run at once; 0: ask SLURM."""
+    packing: Literal["auto", "always", "never"] = added("auto")
+    """Whether a SLURM job of an array runs many workers; auto: where nodes are whole or jobs are limited."""
+    billing_weights: Mapping[str, float | str] = added_mapping()
+    """Weights as in SLURM's TRESBillingWeights, or of a whole ``node``; empty: ask SLURM."""
+    nodes_can_submit: bool = added(True)
+    """Whether ``sbatch`` works on compute nodes, as controllers and gates need."""
+    share_allocations: Literal["auto", "always", "never"] = added("auto")
+    """Whether small jobs that follow each other, and jobs that need each other, share an allocation."""
+    shorten_jobs: bool = added(True)
+    """Whether jobs that can save accept a shorter time limit (``--time-min``), as before a maintenance."""
+    long_wait_seconds: float = added(21_600.0)
+    """Seconds in the queue after which a job's wait is an alert."""
+    cpu_jobs: SiteSection = added(SiteSection())
+    """Values that differ for jobs without GPUs, controllers included."""
+    gpu_jobs: SiteSection = added(SiteSection())
+    """Values that differ for jobs with GPUs."""
+    controllers: SiteSection = added(SiteSection())
+    """Values that differ from those of CPU jobs for controllers and gates."""
+    sections: Mapping[str, SiteSection] = added_mapping()
+    """Further sections by name; ``resources.section`` applies one on top of ``cpu_jobs`` or ``gpu_jobs``."""
 
     def __post_init__(self) -> None:
         build(TrackingConfig, self.tracking, "tracking")
@@ -91,10 +126,55 @@ class Site:
         fault = other_form(self.python, self.flags, self.srun_args)
         if fault and (fault.where == "python" or self.container):
             raise fault
-        for flag in {"job-name", "array", "wrap"} & {name.replace("_", "-") for name in self.flags}:
+        check_flags(self.flags, f"site {self.name}, flags")
+        check_range(self, *NUMBERS, "long_wait_seconds", at_least=0)
+
+    def for_job(self, resources: Resources) -> "Site":
+        """Return the flat site of a job, whose top-level values are those of the job's sections.
+
+        A gang that has GPUs in any part is a GPU job. Flattening again for the same job changes nothing.
+
+        Raises:
+            ConfigError: the job names a section that the site does not have.
+        """
+        return self.for_kind(has_gpus=resources.mean_gpus > 0, section=resources.section)
+
+    def for_kind(self, *, has_gpus: bool, section: str = "") -> "Site":
+        """As ``for_job``, for any tasks with or without GPUs, such as one part of a gang."""
+        site = self._flatten(has_gpus=has_gpus)
+        if not section:
+            return site
+        if section not in self.sections:
             raise ConfigError(
-                "a flag that tokenmill needs to start its jobs and find them again",
-                where=f"site {self.name}, flags",
-                got=flag,
-                fix="leave it out; comment labels jobs, max_tasks limits their tasks",
+                f"site {self.name} has no such section",
+                where="resources.section",
+                expected=", ".join(self.sections) or "no section, since the site has none under `sections`",
+                got=section,
+                fix=nearest(section, self.sections)
+                or f"add to the site's file: sections: {{{section}: {{partition: PARTITION}}}}",
             )
+        return replace(site._apply(self.sections[section]), sections={section: SiteSection()})
+
+    def for_controller(self) -> "Site":
+        """Return the flat site of controllers and gates, which run on the host."""
+        return replace(self._flatten(has_gpus=False)._apply(self.controllers), container=None)
+
+    def _flatten(self, *, has_gpus: bool) -> "Site":
+        empty = SiteSection()
+        site = replace(self, gpu_partition="", cpu_jobs=empty, gpu_jobs=empty, controllers=empty, sections={})
+        gpu_partition = self.gpu_partition or self.partition
+        if has_gpus:
+            return replace(site, partition=gpu_partition)._apply(self.gpu_jobs)
+        if (self.gpu_jobs.partition or gpu_partition) != (self.cpu_jobs.partition or self.partition):
+            # What the top level says about GPUs does not hold in a partition for CPUs.
+            site = replace(site, flags=without_gpus(with_dashes(self.flags)), gpus_per_node=0)
+        return site._apply(self.cpu_jobs)
+
+    def _apply(self, section: SiteSection) -> "Site":
+        values = section.given()
+        if not values:
+            return self
+        # An inherited flag such as `account` would otherwise override the section's key.
+        inherited = {name: value for name, value in with_dashes(self.flags).items() if name not in values}
+        values["flags"] = override_flags(inherited, with_dashes(section.flags or {}))
+        return replace(self, **values)

@@ -19,7 +19,7 @@ from functools import cached_property
 from tokenmill import storage
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.activity import unseen_launches
-from tokenmill.executors.backends.slurm import controller, limits
+from tokenmill.executors.backends.slurm import controller, limits, queries
 from tokenmill.executors.backends.slurm.client import cancel_jobs, check_programs, run_client, submit
 from tokenmill.executors.backends.slurm.container_faults import check_last_start, image_error
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
@@ -171,13 +171,7 @@ class SlurmExecutor(SlurmQueue):
 
     def failed_hosts(self, launch: Launch) -> list[str]:
         """As ``ChoosesNodes.failed_hosts``; from the controller, which remembers a job for ``MinJobAge``."""
-        names = ",".join(job_name(launch, chunk) for chunk in chunks_of(launch, self.max_array_size))
-        command = ["squeue", "--all", "--noheader", "--states=all", f"--name={names}", "--format=%T|%B"]
-        try:
-            rows = [line.strip().partition("|") for line in run_client(command).splitlines()]
-        except SubmissionError:
-            return []
-        return sorted({host for state, _, host in rows if state == "FAILED" and host not in ("", "n/a")})
+        return queries.query_failed_hosts(launch, chunks_of(launch, self.max_array_size))
 
     @cached_property
     def max_array_size(self) -> int:
@@ -321,9 +315,7 @@ class SlurmExecutor(SlurmQueue):
 
     def job_ids(self, launch: Launch) -> list[str]:
         """Ids of the chunks of a launch, as far as they were submitted."""
-        names = [name for name in storage.list_names(launch.url) if name.startswith("receipt")]
-        names.sort(key=lambda name: int(re.sub(r"\D", "", name)))
-        return [storage.read_json(storage.join(launch.url, name))["job_id"] for name in names]
+        return queries.read_job_ids(launch)
 
     def live(self, launches: Sequence[Launch]) -> set[str] | None:
         """Launches that ``squeue`` still knows; None while it does not answer."""
@@ -339,55 +331,15 @@ class SlurmExecutor(SlurmQueue):
 
     def tasks_left(self, launch: Launch) -> set[int] | None:
         """Array tasks that ``squeue`` still knows; None for a gang, and while it does not answer."""
-        if launch.folder.job.layout == "gang":
-            return None
-        first = {
-            job_name(launch, chunk): chunk.first_task for chunk in chunks_of(launch, self.max_array_size)
-        }
-        command = [
-            *jobs_command([submission_of(launch.folder, launch.token)]),
-            "--array",
-            f"--name={','.join(first)}",
-            "--format=%j|%K",
-        ]
-        try:
-            answer = run_client(command)
-        except SubmissionError:
-            return None
-        pairs = [line.strip().replace("|N/A", "|0").split("|") for line in answer.splitlines() if "|" in line]
-        return {first[name] + int(index) for name, index in pairs if name in first and index.isdigit()}
+        return queries.query_tasks_left(launch, chunks_of(launch, self.max_array_size))
 
     def pending(self, launches: Sequence[Launch]) -> dict[tuple[str, str], int] | None:
         """Tasks that are queued, by launch and SLURM's reason; None while ``squeue`` does not answer."""
-        try:
-            jobs = jobs_command(submission_of(launch.folder, launch.token) for launch in launches)
-            command = [*jobs, "--array", "--states=PENDING", "--format=%j|%r"]
-            answer = run_client(command)
-        except SubmissionError:
-            return None
-        tokens = {launch.token for launch in launches}
-        counts: Counter[tuple[str, str]] = Counter()
-        for line in answer.splitlines():
-            name, _, reason = line.strip().partition("|")
-            if name.startswith(NAME_PREFIX + "-") and name.split("-")[-2] in tokens:
-                counts[name.split("-")[-2], reason] += 1
-        return dict(counts)
+        return queries.query_pending(launches)
 
     def ends(self, launch: Launch) -> dict[str, str]:
         """Failures of the tasks of a launch, by sacct if it answers, and by a gang's logs."""
-        ids = self.job_ids(launch)
-        command = ["sacct", "--noheader", "--parsable2", "--starttime=now-30days"]
-        command += ["--format=JobID,JobName%200,State,ExitCode", f"--jobs={','.join(ids)}"]
-        try:
-            answer = run_client(command) if ids else ""
-        except SubmissionError:
-            answer = ""
-        classes = ends_of(answer.splitlines(), launch.token)
-        if launch.folder.job.layout == "gang":
-            for log in filter(ran_out_of_memory, storage.local_path(launch.url).glob("chunk*.[0-9]*.out")):
-                leader = int(log.name.split(".")[1])
-                classes |= {str(leader + part): "oom" for part in range(len(parts_of(launch.asked)))}
-        return classes
+        return queries.query_ends(launch)
 
     def nudge(self, launches: Sequence[Launch]) -> None:
         """Do nothing: tasks poll by themselves, and killing them would fail dependent jobs."""

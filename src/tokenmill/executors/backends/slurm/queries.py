@@ -1,0 +1,89 @@
+"""Questions to ``squeue`` and ``sacct`` about the jobs of a launch."""
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+
+from tokenmill import storage
+from tokenmill.errors import SubmissionError
+from tokenmill.executors.backends.slurm.client import run_client
+from tokenmill.executors.backends.slurm.queue_view import jobs_command
+from tokenmill.executors.backends.slurm.script import NAME_PREFIX, LaunchChunk, job_name, parts_of
+from tokenmill.executors.backends.slurm.states import ends_of, ran_out_of_memory
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.submissions import submission_of
+
+__all__: list[str] = []
+
+
+def read_job_ids(launch: Launch) -> list[str]:
+    """Return the ids of the chunks of a launch, as far as they were submitted."""
+    names = [name for name in storage.list_names(launch.url) if name.startswith("receipt")]
+    names.sort(key=lambda name: int(re.sub(r"\D", "", name)))
+    return [storage.read_json(storage.join(launch.url, name))["job_id"] for name in names]
+
+
+def query_failed_hosts(launch: Launch, chunks: Sequence[LaunchChunk]) -> list[str]:
+    """Return the first nodes of the failed jobs that SLURM's controller still remembers."""
+    names = ",".join(job_name(launch, chunk) for chunk in chunks)
+    command = ["squeue", "--all", "--noheader", "--states=all", f"--name={names}", "--format=%T|%B"]
+    try:
+        rows = [line.strip().partition("|") for line in run_client(command).splitlines()]
+    except SubmissionError:
+        return []
+    return sorted({host for state, _, host in rows if state == "FAILED" and host not in ("", "n/a")})
+
+
+def query_tasks_left(launch: Launch, chunks: Sequence[LaunchChunk]) -> set[int] | None:
+    """Return the array tasks that ``squeue`` still knows; None for a gang, and while it does not answer."""
+    if launch.folder.job.layout == "gang":
+        return None
+    first = {
+        job_name(launch, chunk): chunk.first_task for chunk in chunks
+    }
+    command = [
+        *jobs_command([submission_of(launch.folder, launch.token)]),
+        "--array",
+        f"--name={','.join(first)}",
+        "--format=%j|%K",
+    ]
+    try:
+        answer = run_client(command)
+    except SubmissionError:
+        return None
+    pairs = [line.strip().replace("|N/A", "|0").split("|") for line in answer.splitlines() if "|" in line]
+    return {first[name] + int(index) for name, index in pairs if name in first and index.isdigit()}
+
+
+def query_pending(launches: Sequence[Launch]) -> dict[tuple[str, str], int] | None:
+    """Count the queued tasks by launch and SLURM's reason; None while ``squeue`` does not answer."""
+    try:
+        jobs = jobs_command(submission_of(launch.folder, launch.token) for launch in launches)
+        command = [*jobs, "--array", "--states=PENDING", "--format=%j|%r"]
+        answer = run_client(command)
+    except SubmissionError:
+        return None
+    tokens = {launch.token for launch in launches}
+    counts: Counter[tuple[str, str]] = Counter()
+    for line in answer.splitlines():
+        name, _, reason = line.strip().partition("|")
+        if name.startswith(NAME_PREFIX + "-") and name.split("-")[-2] in tokens:
+            counts[name.split("-")[-2], reason] += 1
+    return dict(counts)
+
+
+def query_ends(launch: Launch) -> dict[str, str]:
+    """Return the failures of the tasks of a launch, by sacct if it answers, and by a gang's logs."""
+    ids = read_job_ids(launch)
+    command = ["sacct", "--noheader", "--parsable2", "--starttime=now-30days"]
+    command += ["--format=JobID,JobName%200,State,ExitCode", f"--jobs={','.join(ids)}"]
+    try:
+        answer = run_client(command) if ids else ""
+    except SubmissionError:
+        answer = ""
+    classes = ends_of(answer.splitlines(), launch.token)
+    if launch.folder.job.layout == "gang":
+        for log in filter(ran_out_of_memory, storage.local_path(launch.url).glob("chunk*.[0-9]*.out")):
+            leader = int(log.name.split(".")[1])
+            classes |= {str(leader + part): "oom" for part in range(len(parts_of(launch.asked)))}
+    return classes

@@ -1,0 +1,48 @@
+"""The flags of ``sbatch`` in a site: their spelling, how they override others, and which are refused."""
+
+from collections.abc import Mapping
+
+from tokenmill.errors import ConfigError
+
+__all__: list[str] = []
+
+Flags = dict[str, str | bool]
+MEMORY = frozenset({"mem", "mem-per-cpu", "mem-per-gpu"})
+GPUS = frozenset({"gpus", "gpus-per-task", "gpus-per-node", "gpus-per-socket"})
+_ALTERNATIVES = (MEMORY, GPUS, {"cpus-per-task", "cpus-per-gpu"}, {"requeue", "no-requeue"})
+"""Groups of mutually exclusive flags."""
+
+
+def with_dashes(flags: Mapping[str, str | bool]) -> Flags:
+    """Return the flags as sbatch spells them."""
+    return {name.replace("_", "-"): value for name, value in flags.items()}
+
+
+def canonical_name(name: str, value: str | bool) -> str:
+    """Return a flag's name, or ``gpus`` if it asks for GPUs as a generic resource."""
+    return "gpus" if name in ("gres", "tres-per-task") and "gpu" in str(value) else name
+
+
+def without_gpus(flags: Mapping[str, str | bool]) -> Flags:
+    """Return the flags that are not about GPUs."""
+    return {name: value for name, value in flags.items() if "gpu" not in canonical_name(name, value)}
+
+
+def override_flags(old: Mapping[str, str | bool], new: Mapping[str, str | bool]) -> Flags:
+    """Return the old flags with the new ones in place of those that mean the same."""
+    named = {canonical_name(*flag) for flag in new.items()}
+    replaced = {name for names in _ALTERNATIVES if names & named for name in names}
+    kept = {name: value for name, value in old.items() if canonical_name(name, value) not in replaced}
+    return {**kept, **new}
+
+
+def check_flags(flags: Mapping[str, str | bool], where: str) -> None:
+    """Raise ``ConfigError`` for a flag with which tokenmill could not start its jobs or find them again."""
+    for name in with_dashes(flags):
+        if name in ("job-name", "array", "wrap"):
+            raise ConfigError(
+                "a flag that tokenmill needs to start its jobs and find them again",
+                where=where,
+                got=name,
+                fix="leave it out; comment labels jobs, max_tasks limits their tasks",
+            )

@@ -1,0 +1,63 @@
+"""A section of a site: the values that differ for one kind of job."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Any, Literal
+
+from tokenmill.executors.sites.container import Container
+from tokenmill.values import added, check_range
+
+__all__: list[str] = []
+
+NUMBERS = ("cores_per_node", "gpus_per_node", "memory_bytes_per_node", "max_jobs")
+"""Keys of a site and of its sections that cannot be negative."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SiteSection:
+    """Placement of one kind of job. A key that is left out is inherited."""
+
+    partition: str | None = added(None)
+    """Partition of these jobs."""
+    account: str | None = added(None)
+    """Account to charge."""
+    qos: str | None = added(None)
+    """Quality of service."""
+    constraint: str | None = added(None)
+    """Node features that these jobs need."""
+    flags: Mapping[str, str | bool] | None = added(None)
+    """Flags of ``sbatch``, which are merged into the inherited ones; an empty value removes a flag."""
+    setup: tuple[str, ...] | None = added(None)
+    """Shell lines that replace the inherited ones."""
+    python: str | None = added(None)
+    """Python outside a container, for nodes that need another one."""
+    container: Container | Literal["inherit"] | None = added("inherit")
+    """The container of these workers; null: they run on the host."""
+    cluster: str | None = added(None)
+    """SLURM's name of the cluster that runs these jobs."""
+    srun_args: tuple[str, ...] | None = added(None)
+    """Arguments of ``srun`` for gangs, which replace the inherited ones."""
+    gpu_type: str | None = added(None)
+    """Type of the GPUs that these jobs ask for."""
+    cores_per_node: int | None = added(None)
+    """Cores of a node that jobs can use; 0: ask SLURM."""
+    gpus_per_node: int | None = added(None)
+    """GPUs of a node; 0: ask SLURM."""
+    memory_bytes_per_node: int | None = added(None)
+    """Memory of a node that jobs can use, in bytes; 0: ask SLURM."""
+    whole_nodes: bool | None = added(None)
+    """Whether these jobs get whole nodes, whatever they ask for."""
+    max_jobs: int | None = added(None)
+    """Jobs of a user that may run at once; 0: ask SLURM."""
+    packing: Literal["auto", "always", "never"] | None = added(None)
+    """Whether a SLURM job of an array runs many workers."""
+    billing_weights: Mapping[str, float | str] | None = added(None)
+    """Billing weights, which replace the inherited ones."""
+
+    def __post_init__(self) -> None:
+        check_range(self, *NUMBERS, at_least=0)
+
+    def given(self) -> dict[str, Any]:
+        """Return the values that are not inherited, by key."""
+        values = [(item, getattr(self, item.name)) for item in fields(self)]
+        return {item.name: value for item, value in values if value != item.default}
