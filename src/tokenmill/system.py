@@ -138,11 +138,42 @@ def read_private_bytes() -> int:
         import psutil
 
         return int(psutil.Process().memory_info().rss)
-    fields = _read_text("/proc/self/statm").split()
+    return read_process_bytes("self")
+
+
+def read_process_bytes(pid: int | str) -> int:
+    """Return the resident memory of a process of Linux without mapped files; 0 if it is unknown."""
+    fields = _read_text(f"/proc/{pid}/statm").split()
     if not fields:
         return 0
     _, resident, shared, *_ = map(int, fields)
     return (resident - shared) * resource.getpagesize()
+
+
+def read_proportional_bytes(pid: int) -> int:
+    """As ``read_process_bytes``, with shared pages divided among their processes; it walks all pages."""
+    path = f"/proc/{pid}/smaps_rollup"
+    size = _read_field(path, "Pss_Anon") or _read_field(path, "Pss")  # older kernels have only the sum
+    resident = read_process_bytes(pid)
+    return min(resident, int(size.split()[0]) * 1024) if size else resident
+
+
+def list_processes() -> list[int]:
+    """Return the ids of the visible processes of Linux; none on macOS."""
+    names = os.listdir("/proc") if os.path.isdir("/proc") else []
+    return [int(name) for name in names if name.isdigit()]
+
+
+def read_parent(pid: int) -> int:
+    """Return the id of the parent of a process of Linux; 0 if it is unknown."""
+    fields = _read_text(f"/proc/{pid}/stat").rpartition(")")[2].split()
+    return int(fields[1]) if fields else 0
+
+
+def count_oom_kills() -> int:
+    """Return the processes that Linux has killed for lack of memory since its boot, in any cgroup."""
+    words = _read_text("/proc/vmstat").partition("oom_kill ")[2].split()
+    return int(words[0]) if words else 0
 
 
 def allow_usual_open_files() -> None:

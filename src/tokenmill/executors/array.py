@@ -65,18 +65,45 @@ MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.05, 5.0
 _log = logging.getLogger("tokenmill.worker")
 
 
+class PoolLink:
+    """The connection of a task to the pool of workers on its node; this base is that of a task alone."""
+
+    inherited_shard = -1
+    """The shard of the dead worker that this one replaces, or -1."""
+
+    def report_shard(self, shard: int) -> None:
+        """Report the shard that the task begins, or -1 when it has ended it."""
+
+    def stand_by(self, seconds: float) -> bool:
+        """Wait without work; return False if the task is to leave, so that its node is released."""
+        time.sleep(seconds)
+        return True
+
+
 def work_array(
-    folder: JobFolder, place: TaskPosition, stop: Stop, take: Callable[[], Shard | None] | None
+    folder: JobFolder,
+    place: TaskPosition,
+    stop: Stop,
+    take: Callable[[], Shard | None] | None,
+    link: PoolLink | None = None,
 ) -> None:
     """Work on shards until none is left for this task; arguments as in ``worker.work``."""
     if not place.in_driver and not faulthandler.is_enabled():
         faulthandler.enable(2)  # a crash in native code leaves its stack in the task's output
     with Heartbeat(folder, place.launch, place.index, place.host) as heartbeat:
-        _ArrayTask(folder, place, stop, heartbeat).run(take)
+        _ArrayTask(folder, place, stop, heartbeat, link).run(take)
 
 
 class _ArrayTask:
-    def __init__(self, folder: JobFolder, place: TaskPosition, stop: Stop, heartbeat: Heartbeat) -> None:
+    def __init__(
+        self,
+        folder: JobFolder,
+        place: TaskPosition,
+        stop: Stop,
+        heartbeat: Heartbeat,
+        link: PoolLink | None = None,
+    ) -> None:
+        self._link = link or PoolLink()
         self._folder, self._place, self._stop, self._heartbeat = folder, place, stop, heartbeat
         self._straggler_seconds = float("inf")
         self._num_tried, self._seconds_tried = 0, 0.0
@@ -89,6 +116,7 @@ class _ArrayTask:
 
     def run(self, take: Callable[[], Shard | None] | None) -> None:
         self._await_plan()
+        self._take_inherited()
         failed = self._take(take or functools.partial(next, self._leases(), None))
         while failed and not self._stop.requested() and not self._suspects_node():
             failed = self._retryable([shard for shard in failed if self._try(shard) == "error"])
@@ -117,6 +145,16 @@ class _ArrayTask:
                 return
             time.sleep(pause)
             pause = min(1.5 * pause, MAX_PAUSE_SECONDS)
+
+    def _take_inherited(self) -> None:
+        """Take over the shard of the worker that this one replaces, unless another task has done so."""
+        shard = self._link.inherited_shard
+        if shard < 0 or self._folder.is_settled(shard):
+            return
+        observer = Observer(self._folder, self._place.launch, self._folder.job.resources.lease_seconds)
+        if choice := choose_takeover(observer.held({shard}), float("inf")):
+            self._take_over(self._folder.ensure_plan()[shard], choice)
+            self._heartbeat.busy()
 
     def _suspects_node(self) -> bool:
         if (
@@ -178,10 +216,12 @@ class _ArrayTask:
 
     def _try(self, shard: Shard, *, num_alive: int = 0) -> str:
         started = time.monotonic()
+        self._link.report_shard(shard.index)
         with self._heartbeat.working_on(shard.index):
             outcome = self._attempt(shard, num_alive)
             while outcome == "search" and not self._stop.requested():
                 outcome = "late" if self._folder.is_settled(shard.index) else self._attempt(shard, num_alive)
+        self._link.report_shard(-1)
         seconds = time.monotonic() - started
         self._num_tried, self._seconds_tried = self._num_tried + 1, self._seconds_tried + seconds
         _log.info("shard %d: %s in %.2f s", shard.index, outcome, seconds)
@@ -257,8 +297,9 @@ class _ArrayTask:
             if choice is not None:
                 self._take_over(plan[choice.shard], choice)
                 pause = MIN_PAUSE_SECONDS
+            elif not self._link.stand_by(pause):
+                return
             else:
-                time.sleep(pause)
                 pause = min(1.5 * pause, MAX_PAUSE_SECONDS, max(MIN_PAUSE_SECONDS, self._mean_seconds() / 2))
 
     def _rescue(self, observer: Observer, unfinished: set[int]) -> bool:

@@ -360,7 +360,7 @@ class LaunchMonitor:
         sample = numbers[:: max(1, len(numbers) // _MAX_SAMPLED)]
         if not numbers or _any_alive(folder, observer, sample):
             return True
-        if len(numbers) < num_tasks:
+        if sum(number < num_tasks for number in numbers) < num_tasks:  # higher ones replace dead workers
             known = left()
             if known is None or known - set(numbers):
                 return True

@@ -417,7 +417,7 @@ class JobFolder:
 
     def intent(self, launch: str) -> dict[str, Any]:
         """Immutable record of a launch's request; empty if there is none."""
-        if launch not in self._intents:
+        if not self._intents.get(launch):  # it may have been recorded since
             self._intents[launch] = self._read_optional("submissions", launch, "intent.json") or {}
         return self._intents[launch]
 

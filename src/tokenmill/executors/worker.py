@@ -22,7 +22,7 @@ import tokenmill
 from tokenmill.environment import variable, variables
 from tokenmill.errors import GangError, TokenmillError, VersionError
 from tokenmill.executors import secrets
-from tokenmill.executors.array import work_array
+from tokenmill.executors.array import PoolLink, work_array
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.packages import check_packages
@@ -69,9 +69,9 @@ _YOUNG_OBJECTS = 10_000
 _log = logging.getLogger("tokenmill.worker")
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Entry of a batch script: ``python -m tokenmill.executors.worker``."""
-    parser = argparse.ArgumentParser(prog="tokenmill.executors.worker", description="Work on a job's shards.")
+def build_parser(program: str) -> argparse.ArgumentParser:
+    """Return the parser of a worker's command line, which a pool of workers extends."""
+    parser = argparse.ArgumentParser(prog=program, description="Work on a job's shards.")
     parser.add_argument("--job-folder", required=True)
     parser.add_argument("--launch", required=True)
     parser.add_argument("--first-task", type=int, default=0)
@@ -82,21 +82,38 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--code", default="", help="in a container: digest of the driver's tokenmill")
     parser.add_argument("--task", type=int, help="without SLURM: the number of this task, or its rank")
     parser.add_argument("--local-rank", type=int, default=0, help="with --task: the rank within the node")
-    options = parser.parse_args(arguments)
+    return parser
+
+
+def prepare_process(options: argparse.Namespace) -> tuple[JobFolder, Stop]:
+    """Set up the code, secrets, logging and signals of a process that a scheduler has started."""
+    if options.code:
+        _enter_container(options.code)
+    folder = JobFolder(options.job_folder)
+    install_secrets(folder)
+    log_to_stdout()
+    if (snapshot := loader.active_snapshot()) and variable("SLURM_LOCALID") in ("", "0"):
+        check_packages(snapshot, "task")
+    collect_less_often()
+    limit = folder.intent(options.launch).get("time_seconds", folder.job.resources.time_seconds)
+    stop = Stop(limit, options.signal_seconds)
+    stop.install_handlers()
+    if options.code:  # the notice of a gang in apptainer: see sites.container
+        signal.signal(signal.SIGWINCH, stop.request)
+    return folder, stop
+
+
+def report_error(error: TokenmillError) -> int:
+    """Print the error that ends a task, and return the task's exit code."""
+    print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
+    return EXIT_FAILED
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Entry of a batch script: ``python -m tokenmill.executors.worker``."""
+    options = build_parser("tokenmill.executors.worker").parse_args(arguments)
     try:
-        if options.code:
-            _enter_container(options.code)
-        folder = JobFolder(options.job_folder)
-        install_secrets(folder)
-        log_to_stdout()
-        if (snapshot := loader.active_snapshot()) and variable("SLURM_LOCALID") in ("", "0"):
-            check_packages(snapshot, "task")
-        collect_less_often()
-        limit = folder.intent(options.launch).get("time_seconds", folder.job.resources.time_seconds)
-        stop = Stop(limit, options.signal_seconds)
-        stop.install_handlers()
-        if options.code:  # the notice of a gang in apptainer: see sites.container
-            signal.signal(signal.SIGWINCH, stop.request)
+        folder, stop = prepare_process(options)
         if options.task is not None:
             return work(folder, _given_position(folder, options), stop)
         place = slurm_position(options.launch, options.first_task, options.num_tasks, options.segment)
@@ -104,8 +121,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             place = replace(place, index=options.first_task, num_tasks=options.num_tasks)
         return work(folder, replace(place, step=options.step, on_slurm=True), stop)
     except TokenmillError as error:
-        print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
-        return EXIT_FAILED
+        return report_error(error)
 
 
 def _given_position(folder: JobFolder, options: argparse.Namespace) -> TaskPosition:
@@ -205,7 +221,12 @@ def slurm_position(launch: str, first_task: int, num_tasks: int, segment: int = 
 
 
 def work(
-    folder: JobFolder, place: TaskPosition, stop: Stop, take: Callable[[], Shard | None] | None = None
+    folder: JobFolder,
+    place: TaskPosition,
+    stop: Stop,
+    take: Callable[[], Shard | None] | None = None,
+    *,
+    link: PoolLink | None = None,
 ) -> int:
     """Take shards until none is left; returns an exit code.
 
@@ -214,6 +235,7 @@ def work(
         place: position of this task in its launch.
         stop: stop request and time limit.
         take: returns the next shard, or None; by default tasks coordinate through lease files.
+        link: to the pool of workers that has started this one, if any.
 
     Raises:
         TokenmillError: the job cannot be worked on at all.
@@ -222,7 +244,7 @@ def work(
     use_node_caches()
     if place.world_size > 1 or folder.job.layout == "gang":
         return _GANG_CODES[work_gang(folder, place, stop)]
-    work_array(folder, place, stop, take)
+    work_array(folder, place, stop, take, link)
     return _exit_code(folder, place.launch, stop)
 
 

@@ -70,12 +70,13 @@ def classify_losses(
     of_launch = read_records(folder.recent_attempts(launch), folder.launch_number)
     for record in of_launch:
         if record.outcome == "running":
-            kind = _mark_lost(folder, record.stored, ends.get(str(record.stored.get("scheduler_id")), ""))
+            kind = mark_lost(folder, record.stored, ends.get(str(record.stored.get("scheduler_id")), ""))
             counts[kind] = counts.get(kind, 0) + 1
-        if record.outcome in ("running", "error"):
+        elif record.outcome == "lost" and "packing" in folder.intent(launch):
+            counts[record.kind] = counts.get(record.kind, 0) + 1
+        # A gang's supervisor or a pool of workers may have classified attempts already.
+        if record.outcome in ("running", "error", "lost"):
             failed.add(record.shard)
-    if folder.job.layout == "gang":  # its supervisor may have classified attempts already
-        failed |= {record.shard for record in of_launch if record.outcome == "lost"}
     if failed - folder.done():
         _blame_nodes(folder, launch, of_launch)
     if folder.job.layout == "gang" and is_queued(folder, launch):
@@ -136,7 +137,8 @@ def _by_shard(folder: JobFolder, shards: set[int]) -> dict[int, list[dict[str, A
     return records
 
 
-def _mark_lost(folder: JobFolder, record: Mapping[str, Any], reported: str) -> str:
+def mark_lost(folder: JobFolder, record: Mapping[str, Any], reported: str) -> str:
+    """Record the end of an attempt whose task has died, and return its class; ``reported`` is a hint."""
     heartbeat = folder.heartbeat(record["launch"], record.get("task", 0))
     # The heartbeat of a gang is rank 0's, which shows neither the memory nor the time of another rank.
     own = None if folder.job.layout == "gang" else heartbeat
