@@ -30,6 +30,15 @@ class LaunchCode:
             self._previewed = (launch.recipe, Snapshot(launch.recipe.in_order(), self._site).record)
         return snapshot_path(run_url, self._previewed[1])
 
+    def has_module(self, launch: Launch, module: str) -> bool:
+        """Return whether the tasks of a launch can import a module of tokenmill, which old code may lack."""
+        run_url = launch.folder.run_url
+        frozen = read_frozen(run_url) if launch.recipe is None else None
+        if frozen is None:
+            return True
+        suffix = f"/{module.replace('.', '/')}.py"
+        return any(path.endswith(suffix) for path in frozen.files)
+
     def record(self, launch: Launch) -> None:
         """Record in the job's folder with which of the user's modules it begins."""
         if frozen := read_frozen(launch.folder.run_url):

@@ -9,6 +9,10 @@ from tokenmill.executors.job import Resources
 
 __all__: list[str] = []
 
+MAX_DEFAULT_WORKERS = 20_000
+"""Workers of a job that names no number of tasks; all of them write leases to one file system."""
+_MIN_FILL_SHARE = 0.85
+"""Share of its whole nodes that a launch must fill; otherwise it does without the last one."""
 _MAX_SURPLUS_SHARE = 0.05
 """Nodes beyond those needed that a launch may take, since the jobs of an array are all of one size."""
 _CONTROLLER_JOBS = 2
@@ -108,3 +112,60 @@ def pack_workers(
             per_node = min(capacity, math.ceil(num_workers / (per_job * num_jobs)))
             return Packing(per_node, per_job, num_jobs)
     return Packing(capacity, smallest, num_nodes // smallest)
+
+
+@dataclass(frozen=True, kw_only=True)
+class PackingRules:
+    """All that decides whether and how the workers of a job are packed."""
+
+    node: NodeSize
+    is_forced: bool = False
+    """Whether to pack also where nodes are shared and jobs are plenty."""
+    max_tasks: int = 1000
+    """The site's limit on array tasks. Each can take a node, so a packed launch has at most so many nodes."""
+    max_running: float = math.inf
+    """Jobs that the user may run."""
+    max_queued: float = math.inf
+    """Jobs that the user may have in the queue."""
+    max_nodes: float = math.inf
+    """Nodes that the user can fill at once."""
+    max_nodes_per_job: float = math.inf
+
+    def count_tasks(self, resources: Resources, num_shards: int) -> int:
+        """Return the number of workers to launch for some shards."""
+        wanted = resources.tasks_for(num_shards)
+        if not self._is_worth_packing(resources, wanted):
+            return min(wanted, self.max_tasks)
+        if not resources.tasks:
+            wanted = min(wanted, max(MAX_DEFAULT_WORKERS, self.max_tasks))
+        capacity = self.node.count_workers(resources)
+        is_wasteful = capacity < wanted < _MIN_FILL_SHARE * capacity * math.ceil(wanted / capacity)
+        if self.node.is_whole and is_wasteful and wanted < num_shards and not resources.max_shards:
+            wanted -= wanted % capacity
+        return min(wanted, self._divide(resources, wanted).num_workers)
+
+    def pack(self, resources: Resources, num_workers: int) -> Packing | None:
+        """Return the packing of a launch; None if each worker is to be a SLURM job."""
+        is_beyond_array = num_workers > self.max_tasks and self.node.count_workers(resources) > 0
+        if is_beyond_array or self._is_worth_packing(resources, num_workers):
+            return self._divide(resources, num_workers)
+        return None
+
+    def _is_worth_packing(self, resources: Resources, num_workers: int) -> bool:
+        capacity = self.node.count_workers(resources)
+        if not (self.node.cores and capacity and num_workers):
+            return False
+        if self.is_forced or (self.node.is_whole and min(capacity, num_workers) > 1):
+            return True
+        if self.max_tasks <= count_job_slots(self.max_running, self.max_queued):
+            return False  # the site's own limit comes first
+        return num_workers > max(1, min(self.max_running, self.max_queued) - _CONTROLLER_JOBS)
+
+    def _divide(self, resources: Resources, num_workers: int) -> Packing:
+        capacity = self.node.count_workers(resources)
+        slots = min(self.max_tasks, count_job_slots(self.max_running, self.max_queued))
+        num_workers = int(min(num_workers, capacity * min(self.max_nodes, self.max_tasks)))
+        if not (self.node.is_whole or self.is_forced):
+            # A part of a shared node is free long before all of it is.
+            capacity = min(capacity, math.ceil(num_workers / slots))
+        return pack_workers(num_workers, capacity, slots, self.max_nodes_per_job)
