@@ -15,6 +15,7 @@ SOURCE = Path(system.__file__).parent
 MAY_ASSUME_LINUX = {
     "system.py",
     "evaluation/grading/sandbox_supervisor.py",  # the sandbox refuses other systems
+    "executors/backends/slurm/packing/pool.py",  # it runs only on the nodes of SLURM
     "executors/frozen/loader.py",  # it cannot import tokenmill, and tries /dev/shm only after TMPDIR
     "native/compiling.py",  # it forks only if CAN_FORK
 }
