@@ -195,7 +195,7 @@ def _device(device: str, placement: PlacementOptions) -> dict[str, Any]:
     if device and device not in _DEVICES:
         raise unknown("device", device, _DEVICES, "--device")
     site = recipes.load_site(placement.site) if placement.site else None
-    has_gpus = bool(site.gpu_partition or site.gpu_type if site else visible_gpus())
+    has_gpus = bool(site.mentions_gpus if site else visible_gpus())
     if device == "cuda" and not (site or has_gpus):
         fix = "--device cpu, or a cluster: --executor slurm --site NAME"
         raise ConfigError("no GPU is visible on this machine", where="--device cuda", fix=fix)

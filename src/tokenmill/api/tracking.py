@@ -47,7 +47,7 @@ def with_tracking(
     for kind in dict.fromkeys(kinds):
         if kind != "mlflow" or "MLFLOW_TRACKING_URI" not in (*site.variables, *site.secrets, *recipe.secrets):
             check_destination(kind, options, run_dir)
-        if site.container or site.python not in ("", sys.executable):
+        if any(each.container or each.python not in ("", sys.executable) for each in site.job_sites()):
             warn(f"note: the tracker {kind} needs its package in the Python of the site's workers")
         else:
             check_package(kind)

@@ -30,6 +30,7 @@ _REQUESTS = (
     "segments",
     "tasks_per_node",
     "spare_nodes",
+    "section",
 )
 
 
@@ -69,6 +70,7 @@ def _find_outdated(
 ) -> list[Launch]:
     """Return the launches of a job that should be submitted again, and say what becomes of a change."""
     asked = node.job.resources
+    recorded = {"section": "", **recorded}  # records omit an empty one
     keys = [key for key in _REQUESTS if key in recorded and getattr(asked, key) != recorded[key]]
     if not keys or not (launches := _find_live(node.folder, executor)):
         return []

@@ -189,8 +189,8 @@ def _dump_versions(site: Site) -> bytes:
     versions = installed_versions()
     by_role = {
         "submitter": versions,
-        "driver": None if site.python else versions,
-        "task": None if site.python or site.container else versions,
+        "driver": None if site.for_controller().python else versions,
+        "task": None if any(each.python or each.container for each in site.job_sites()) else versions,
     }
     return storage.dump_json(by_role, indent=1)
 

@@ -1,6 +1,7 @@
 """Workers in a container: the site's options, and the words and variables that start one.
 
     pyxis                    srun --container-image=IMAGE --container-mounts=A:A,B:B ... python3 -m worker
+    srun                     srun ARGS python3 -m worker
     apptainer, singularity   [srun] apptainer exec --bind A:A --bind B:B ... IMAGE python3 -m worker
     prefix                   [srun] PREFIX --volume A:A --volume B:B ... IMAGE python3 -m worker
 
@@ -63,9 +64,9 @@ exec "$0.host" "$@"
 class Container:
     """The container in which all workers of a site run."""
 
-    runtime: Literal["pyxis", "apptainer", "singularity", "prefix"]
-    """prefix: any other program that runs a command in an image, given by ``prefix``."""
-    image: str
+    runtime: Literal["pyxis", "apptainer", "singularity", "prefix", "srun"]
+    """prefix: any program that runs a command in an image; srun: a plugin of srun, which ``args`` select."""
+    image: str = ""
     """Absolute path of a file or folder, or a name in a registry as the runtime spells it."""
     image_on_nodes: bool = False
     """The path exists on compute nodes only, so it is not checked before a submission."""
@@ -74,7 +75,7 @@ class Container:
     mounts: tuple[str, ...] = ()
     """Mounts beside those that a run is known to need: PATH, or SOURCE:TARGET[:FLAGS]."""
     args: tuple[str, ...] = ()
-    """Further arguments of the runtime; for pyxis those of ``srun``."""
+    """Further arguments of the runtime; for pyxis and srun those of ``srun``."""
     gpu_args: tuple[str, ...] | None = None
     """Arguments for tasks with GPUs; by default ``--nv`` for apptainer and singularity."""
     prefix: tuple[str, ...] = ()
@@ -85,6 +86,9 @@ class Container:
     """Option before the working directory, for the runtime ``prefix``; empty: it is inherited."""
 
     def __post_init__(self) -> None:
+        if self.runtime == "srun":
+            self._check_srun()
+            return
         if not self.image or (self.image_path and not os.path.isabs(self.image_path)):
             raise ConfigError(
                 "the image of a container needs an absolute path, or a name in a registry",
@@ -112,6 +116,20 @@ class Container:
                     got=repr(mount),
                     fix="mount a folder above it, and give each mount as an item of the list",
                 )
+
+    def _check_srun(self) -> None:
+        if not self.args:
+            what = "the arguments with which srun starts the container are missing"
+            raise ConfigError(what, where="args", fix="args: [--environment=/PATH/NAME.toml], for example")
+        for key in ("image", "mounts", "prefix"):
+            if getattr(self, key):
+                what = "the runtime srun passes on only args and gpu_args"
+                raise ConfigError(what, where=key, fix="move it into args, or into the file that they name")
+
+    @property
+    def starts_with_srun(self) -> bool:
+        """Whether a plugin of ``srun`` starts it, so that even a single task needs a step."""
+        return self.runtime in ("pyxis", "srun")
 
     @property
     def image_path(self) -> str:
@@ -142,7 +160,7 @@ class HostView:
 def container_words(
     container: Container, view: HostView, variables: Sequence[str], *, has_gpus: bool
 ) -> list[str]:
-    """Words before the container's Python: options of ``srun`` for pyxis, else a command.
+    """Words before the container's Python: options of ``srun`` if that starts it, else a command.
 
     Args:
         container: the site's options.
@@ -155,6 +173,8 @@ def container_words(
     image, is_apptainer = container.image_path or container.image, container.runtime in _APPTAINERS
     gpu_args = ("--nv",) * is_apptainer if container.gpu_args is None else container.gpu_args
     args = [*(gpu_args if has_gpus else ()), *container.args]
+    if container.runtime == "srun":
+        return args
     if container.runtime == "pyxis":
         flags = {"image": image, "mounts": ",".join(mounts), "workdir": view.workdir}
         flags["env"] = ",".join(_replacing(variables))

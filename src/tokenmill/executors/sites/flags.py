@@ -38,8 +38,19 @@ def override_flags(old: Mapping[str, str | bool], new: Mapping[str, str | bool])
 
 def check_flags(flags: Mapping[str, str | bool], where: str) -> None:
     """Raise ``ConfigError`` for a flag with which tokenmill could not start its jobs or find them again."""
-    for name in with_dashes(flags):
-        if name in ("job-name", "array", "wrap"):
+    for name, value in with_dashes(flags).items():
+        # sbatch takes any unambiguous abbreviation, and guides often write --cluster
+        if value and name in ("clusters", "cluster", "M"):
+            raise ConfigError(
+                "this flag would send jobs to a cluster where status and cancel do not look",
+                where=where,
+                got=f"{name}: {value}",
+                fix=f"replace it by the key `cluster: {str(value).split(',')[0]}`, beside flags",
+            )
+        if value and name in ("uid", "test-only", "wait"):
+            what = "with this flag sbatch would not return with a job in your queue"
+            raise ConfigError(what, where=where, got=name, fix="leave it out")
+        if name in ("array", "wrap") or (len(name) > 2 and "job-name".startswith(name)):
             raise ConfigError(
                 "a flag that tokenmill needs to start its jobs and find them again",
                 where=where,

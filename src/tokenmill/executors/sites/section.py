@@ -4,7 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Literal
 
-from tokenmill.executors.sites.container import Container
+from tokenmill.executors.sites.container import Container, other_form
+from tokenmill.executors.sites.flags import check_flags
 from tokenmill.values import added, check_range
 
 __all__: list[str] = []
@@ -31,7 +32,7 @@ class SiteSection:
     """Shell lines that replace the inherited ones."""
     python: str | None = added(None)
     """Python outside a container, for nodes that need another one."""
-    container: Container | Literal["inherit"] | None = added("inherit")
+    container: Container | Literal["inherit"] | None = added("inherit")  # noqa: RUF009 - it returns a field
     """The container of these workers; null: they run on the host."""
     cluster: str | None = added(None)
     """SLURM's name of the cluster that runs these jobs."""
@@ -56,6 +57,9 @@ class SiteSection:
 
     def __post_init__(self) -> None:
         check_range(self, *NUMBERS, at_least=0)
+        check_flags(self.flags or {}, "flags")
+        if fault := other_form(self.python or "", self.flags or {}, self.srun_args or ()):
+            raise fault
 
     def given(self) -> dict[str, Any]:
         """Return the values that are not inherited, by key."""

@@ -5,9 +5,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from tokenmill.errors import ConfigError
+from tokenmill.executors.job import Resources
 from tokenmill.executors.planning.tracking import TrackingConfig
 from tokenmill.executors.sites.container import Container, other_form
-from tokenmill.executors.job import Resources
 from tokenmill.executors.sites.flags import check_flags, override_flags, with_dashes, without_gpus
 from tokenmill.executors.sites.section import NUMBERS, SiteSection
 from tokenmill.values import added, added_mapping, build, check_range, nearest
@@ -111,11 +111,11 @@ class Site:
     """Whether jobs that can save accept a shorter time limit (``--time-min``), as before a maintenance."""
     long_wait_seconds: float = added(21_600.0)
     """Seconds in the queue after which a job's wait is an alert."""
-    cpu_jobs: SiteSection = added(SiteSection())
+    cpu_jobs: SiteSection = added(SiteSection())  # noqa: RUF009 - it returns a field
     """Values that differ for jobs without GPUs, controllers included."""
-    gpu_jobs: SiteSection = added(SiteSection())
+    gpu_jobs: SiteSection = added(SiteSection())  # noqa: RUF009 - it returns a field
     """Values that differ for jobs with GPUs."""
-    controllers: SiteSection = added(SiteSection())
+    controllers: SiteSection = added(SiteSection())  # noqa: RUF009 - it returns a field
     """Values that differ from those of CPU jobs for controllers and gates."""
     sections: Mapping[str, SiteSection] = added_mapping()
     """Further sections by name; ``resources.section`` applies one on top of ``cpu_jobs`` or ``gpu_jobs``."""
@@ -128,6 +128,23 @@ class Site:
             raise fault
         check_flags(self.flags, f"site {self.name}, flags")
         check_range(self, *NUMBERS, "long_wait_seconds", at_least=0)
+        self._check_sections()
+
+    def _check_sections(self) -> None:
+        for name in self.clusters:
+            if "," in name or name == "all":
+                what = "SLURM would choose among several clusters, and jobs cannot wait across them"
+                raise ConfigError(what, where="cluster", got=name, fix="name one cluster in each section")
+        if "" in self.clusters and len(self.clusters) > 1:
+            raise ConfigError(
+                "some jobs name their cluster and others do not, which a controller on a node would misread",
+                where="cluster",
+                fix="write `cluster: NAME` at the top as well; `sacctmgr show clusters` lists the names",
+            )
+        for key, value in self.controllers.given().items():
+            if value and key in ("container", "srun_args", "gpu_type", "packing"):
+                what = "a controller is one process on the host, without GPUs"
+                raise ConfigError(what, where=f"controllers.{key}", fix="move it to cpu_jobs or gpu_jobs")
 
     def for_job(self, resources: Resources) -> "Site":
         """Return the flat site of a job, whose top-level values are those of the job's sections.
@@ -157,10 +174,32 @@ class Site:
 
     def for_controller(self) -> "Site":
         """Return the flat site of controllers and gates, which run on the host."""
-        return replace(self._flatten(has_gpus=False)._apply(self.controllers), container=None)
+        # The constraint at the top is that of the work, often a kind of GPU; only a section's applies.
+        site = replace(self, constraint="")._flatten(has_gpus=False)._apply(self.controllers)
+        return replace(site, container=None, controllers=SiteSection(constraint=site.constraint or None))
+
+    def job_sites(self) -> list["Site"]:
+        """Return the flat sites that jobs can have."""
+        names = ["", *self.sections]
+        return [self.for_kind(has_gpus=kind, section=name) for name in names for kind in (False, True)]
+
+    @property
+    def mentions_gpus(self) -> bool:
+        """Whether it says where GPU jobs go, or which GPUs they get."""
+        return bool(self.gpu_partition or self.gpu_type or self.gpus_per_node or self.gpu_jobs.given())
+
+    @property
+    def clusters(self) -> list[str]:
+        """The clusters of all its jobs and controllers; an empty name is that of the login node."""
+        sections = [self.cpu_jobs, self.gpu_jobs, self.controllers, *self.sections.values()]
+        return sorted({self.cluster, *(each.cluster for each in sections if each.cluster is not None)})
 
     def _flatten(self, *, has_gpus: bool) -> "Site":
         empty = SiteSection()
+        if self.cpu_jobs == self.gpu_jobs == self.controllers == empty and not (
+            self.gpu_partition or self.sections
+        ):
+            return self
         site = replace(self, gpu_partition="", cpu_jobs=empty, gpu_jobs=empty, controllers=empty, sections={})
         gpu_partition = self.gpu_partition or self.partition
         if has_gpus:

@@ -45,6 +45,12 @@ _FAULTS = (
         1,
     ),
     _Fault(
+        r"srun: unrecognized option",
+        "srun does not know an argument",
+        "compare container.args and srun_args with `srun --help`",
+        1,
+    ),
+    _Fault(
         r"no such image on this node|failed to import docker image|could not open image|Unable to handle \w+://",
         "the image of the container is not there",
         "put it where all nodes can read it, and give that path as container.image",

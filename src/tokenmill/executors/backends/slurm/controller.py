@@ -91,13 +91,14 @@ class Controller:
 
 def controller_script(controller: Controller, executor: _Submitter, after: Sequence[str]) -> str:
     """Batch script of a controller that starts once the job ids ``after`` have ended, in any state."""
-    site = executor.fitted_site
+    site = executor.fitted_site.for_controller()
     flags: Flags = {
         "job-name": controller.name,
         "comment": f"{NAME_PREFIX}:{controller.token}",
         "output": f"{escaped(controller.url)}/%j.out",
         "open-mode": "append",
         "time": str(max(1, executor.controller_seconds // 60)),
+        "nodes": "1" if site.whole_nodes else "",  # such centres demand it of every job
         "ntasks": "1",
         "cpus-per-task": "1",
         "mem": "1000M",
@@ -106,6 +107,7 @@ def controller_script(controller: Controller, executor: _Submitter, after: Seque
         "partition": site.partition,
         "account": site.account,
         "qos": site.qos,
+        "constraint": site.constraint,
         "dependency": f"{'afternotok' if controller.is_standby else 'afterany'}:{':'.join(after)}"
         if after
         else "",

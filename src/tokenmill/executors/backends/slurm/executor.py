@@ -8,9 +8,7 @@ restarted controller may forget jobs and reuse their ids.
 """
 
 import logging
-import re
 import shutil
-from collections import Counter
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -20,12 +18,12 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.activity import unseen_launches
 from tokenmill.executors.backends.slurm import controller, limits, queries
-from tokenmill.executors.backends.slurm.client import cancel_jobs, check_programs, run_client, submit
+from tokenmill.executors.backends.slurm.client import cancel_jobs, check_programs, submit
 from tokenmill.executors.backends.slurm.container_faults import check_last_start, image_error
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.mounts import host_view
 from tokenmill.executors.backends.slurm.queue_access import SlurmQueue
-from tokenmill.executors.backends.slurm.queue_view import QueueView, jobs_command
+from tokenmill.executors.backends.slurm.queue_view import QueueView
 from tokenmill.executors.backends.slurm.queued import controller_nodes, nodes_of_partitions, update_exclusions
 from tokenmill.executors.backends.slurm.script import (
     NAME_PREFIX,
@@ -33,10 +31,9 @@ from tokenmill.executors.backends.slurm.script import (
     batch_script,
     chunks_of,
     job_name,
-    parts_of,
 )
 from tokenmill.executors.backends.slurm.shape import count_needed_nodes, find_partitions, with_shape
-from tokenmill.executors.backends.slurm.states import ends_of, obstacle_of, ran_out_of_memory
+from tokenmill.executors.backends.slurm.states import obstacle_of
 from tokenmill.executors.backends.slurm.time_limits import describe_excess_time
 from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.frozen.launches import LaunchCode
@@ -97,7 +94,7 @@ class SlurmExecutor(SlurmQueue):
     def controller_seconds(self) -> int:
         """Time limit of a driver that is a job, within that of the partition."""
         wanted = Resources(time_seconds=1, max_time_seconds=self.site.controller_seconds)
-        return self.bounded(wanted).max_time_seconds
+        return limits.bounded(wanted, self.site.for_controller(), self._cluster).max_time_seconds
 
     def bounded(self, resources: Resources) -> Resources:
         """As ``Scheduler.bounded``."""
@@ -227,17 +224,19 @@ class SlurmExecutor(SlurmQueue):
 
     def _view(self, launch: Launch) -> HostView | None:
         """Mounts of the site's container; found once for a job, since that lists the inputs."""
-        if self.site.container is None:
+        site = self.site.for_job(launch.asked)
+        if site.container is None:
             return None
         snapshot = self.code.snapshot(launch)
         key = (launch.folder.url, snapshot)
         if key not in self._views:
             run_url = launch.folder.run_url
-            self._views[key] = host_view(self.site.container, self.site, run_url, launch.recipe, snapshot)
+            self._views[key] = host_view(site.container, site, run_url, launch.recipe, snapshot)
         return self._views[key]
 
     def _prepare_container(self, launch: Launch) -> None:
-        if (container := self.site.container) and (view := self._view(launch)):
+        container = self.site.for_job(launch.asked).container
+        if container and (view := self._view(launch)):
             if missing_image(container):
                 raise image_error(container, self.site)
             check_last_start(launch.folder, self.site)
@@ -245,8 +244,9 @@ class SlurmExecutor(SlurmQueue):
 
     def preview(self, launch: Launch) -> list[str]:
         """The batch scripts, exactly as they would be submitted (parents' ids are known only then)."""
-        if self.site.container and missing_image(self.site.container):  # a dry run may be on a laptop
-            warn_once(str(image_error(self.site.container, self.site)))
+        container = self.site.for_job(launch.asked).container
+        if container and missing_image(container):  # a dry run may be on a laptop
+            warn_once(str(image_error(container, self.site)))
         return [script for _, script in self.scripts(launch)]
 
     def launch(self, launch: Launch) -> None:

@@ -13,9 +13,10 @@ from dataclasses import dataclass, replace
 
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import read_config, run_client
-from tokenmill.executors.backends.slurm.script import MEMORY, flags_of, part_flags, parts_of
+from tokenmill.executors.backends.slurm.script import flags_of, part_flags, part_sites, parts_of
 from tokenmill.executors.failures import memory_cap, time_cap
 from tokenmill.executors.job import GangPart, Resources
+from tokenmill.executors.sites.flags import MEMORY
 from tokenmill.executors.sites.site import Site
 
 __all__ = ["MEGABYTE", "ClusterFacts", "Fields", "PartitionLimits", "count_gpus"]
@@ -177,8 +178,13 @@ class ClusterFacts:
 
 
 def _limits(part: GangPart, site: Site, cluster: ClusterFacts) -> PartitionLimits:
-    flags = part_flags({"account": site.account, "qos": site.qos}, part, site)
+    flags = part_flags({}, part, site)
     return cluster.limits(*(str(flags.get(name, "")) for name in ("partition", "account", "qos")))
+
+
+def _placed_parts(resources: Resources, site: Site) -> list[tuple[GangPart, Site]]:
+    parts = parts_of(resources)
+    return list(zip(parts, part_sites(parts, site, resources.section), strict=True))
 
 
 def _sets_memory(part: GangPart, site: Site) -> bool:
@@ -186,7 +192,7 @@ def _sets_memory(part: GangPart, site: Site) -> bool:
 
 
 def _with_site_time(resources: Resources, site: Site) -> Resources:
-    seconds = seconds_of(str(site.flags.get("time", "")))
+    seconds = seconds_of(str(site.for_job(resources).flags.get("time", "")))
     if seconds == math.inf:
         return resources
     return replace(resources, time_seconds=int(seconds), max_time_seconds=int(seconds))
@@ -194,7 +200,7 @@ def _with_site_time(resources: Resources, site: Site) -> Resources:
 
 def allowed_seconds(resources: Resources, site: Site, cluster: ClusterFacts) -> float:
     """Return the longest time limit that all parts of a job may have; infinite if none is reported."""
-    return min(_limits(part, site, cluster).seconds for part in parts_of(resources))
+    return min(_limits(part, place, cluster).seconds for part, place in _placed_parts(resources, site))
 
 
 def bounded(resources: Resources, site: Site, cluster: ClusterFacts) -> Resources:
@@ -204,9 +210,9 @@ def bounded(resources: Resources, site: Site, cluster: ClusterFacts) -> Resource
     """
     resources = _with_site_time(resources, site)
     seconds, memory = float(time_cap(resources)), float(memory_cap(resources))
-    for part in parts_of(resources):
-        limits = _limits(part, site, cluster)
-        cap = 0.0 if _sets_memory(part, site) else limits.memory_bytes
+    for part, place in _placed_parts(resources, site):
+        limits = _limits(part, place, cluster)
+        cap = 0.0 if _sets_memory(part, place) else limits.memory_bytes
         seconds = min(seconds, limits.seconds)
         memory = min(memory, cap * (resources.memory_bytes / max(1, part.memory_bytes)))
     return replace(
@@ -223,11 +229,12 @@ def fitted(resources: Resources, site: Site, cluster: ClusterFacts) -> Resources
     would then get only a share of their memory.
     """
 
-    def with_cpus(part: GangPart) -> GangPart:
+    def with_cpus(part: GangPart, site: Site) -> GangPart:
         needed = math.ceil(part.memory_bytes / _limits(part, site, cluster).memory_per_cpu_bytes)
         return part if _sets_memory(part, site) else replace(part, cpus=max(part.cpus, needed))
 
-    parts, resources = tuple(map(with_cpus, parts_of(resources))), _with_site_time(resources, site)
+    parts = tuple(with_cpus(*each) for each in _placed_parts(resources, site))
+    resources = _with_site_time(resources, site)
     return replace(resources, parts=parts) if resources.parts else replace(resources, cpus=parts[0].cpus)
 
 

@@ -73,7 +73,7 @@ def host_view(
     needed += [path for source in sources for path in _of_source(source, run_url)]
     needed += [workdir, *_of_variables(site), *(path for job, _ in jobs for path in _of_config(job, workdir))]
     return HostView(
-        mounts=mounts_of(needed, container),
+        mounts=() if container.runtime == "srun" else mounts_of(needed, container),
         workdir=workdir,
         code=code_digest(),
         wrappers=storage.join(storage.absolute(run_url), "container"),

@@ -38,9 +38,7 @@ def query_tasks_left(launch: Launch, chunks: Sequence[LaunchChunk]) -> set[int] 
     """Return the array tasks that ``squeue`` still knows; None for a gang, and while it does not answer."""
     if launch.folder.job.layout == "gang":
         return None
-    first = {
-        job_name(launch, chunk): chunk.first_task for chunk in chunks
-    }
+    first = {job_name(launch, chunk): chunk.first_task for chunk in chunks}
     command = [
         *jobs_command([submission_of(launch.folder, launch.token)]),
         "--array",

@@ -28,6 +28,7 @@ from tokenmill.executors.sites.container import (
     gpu_export,
     notice_signal,
 )
+from tokenmill.executors.sites.flags import GPUS, MEMORY, Flags, canonical_name, override_flags, with_dashes
 from tokenmill.executors.sites.site import Site
 
 __all__ = [
@@ -48,17 +49,12 @@ _JOB_WIDE = ("comment", "dependency", "export", "job-name", "kill-on-invalid-dep
 """Flags of the first component that apply to the whole heterogeneous job."""
 ALLOWED = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "SHELL", "TMPDIR")
 """Variables that every job may see; a site allows more. Never ALL: secrets would enter SLURM's database."""
-MEMORY = frozenset({"mem", "mem-per-cpu", "mem-per-gpu"})
-_GPUS = frozenset({"gpus", "gpus-per-task", "gpus-per-node", "gpus-per-socket"})
-_ALTERNATIVES = (MEMORY, _GPUS, {"cpus-per-task", "cpus-per-gpu"}, {"requeue", "no-requeue"})
-"""Groups of mutually exclusive flags."""
 _LISTS = ("exclude", "dependency")
 _MODULES = 'test -r "$MODULESHOME/init/bash" && . "$MODULESHOME/init/bash"'
 """Defines the shell function ``module``, for Lmod and Environment Modules alike."""
 _PROFILE = "type module >/dev/null 2>&1 || { own_path=$PATH; . /etc/profile; PATH=$own_path:$PATH; }"
 _LOADS = re.compile(r"(^|[\s;&|(])(module|ml)\s")
 _READS = re.compile(r"(^|[\s;&|(])(source|\.)\s")
-Flags = dict[str, str | bool]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,7 +108,7 @@ def batch_script(
     Args:
         launch: what to start.
         chunk: which tasks of it.
-        site: the cluster.
+        site: the cluster, with all its sections.
         parent_ids: ids of all arrays of all parents; the chunk waits until every one has succeeded.
         previous: id of the gang's segment before this one, which must have ended, in any state.
         view: mounts of the site's container, if it has one.
@@ -121,10 +117,13 @@ def batch_script(
     gang = launch.folder.job.layout == "gang"
     first, *others = parts_of(launch.asked)
     minutes = max(1, -(-launch.asked.time_seconds // 60))
+    command = _command(launch, chunk, site, view)
+    whole_site = site
+    site = part_sites([first, *others], site, launch.asked.section)[0]
     flags = _flags(launch, chunk, site, parent_ids, previous)
     own = part_flags({**flags, "time": str(minutes)}, first if gang else replace(first, ranks=1), site)
     if gang:
-        own |= _shape_flags(launch.asked)
+        own |= _shape_flags(launch.asked) or _whole_node_flags(first, site)
     header: Flags = {name: flags[name] for name in ("open-mode", "output", "signal")}  # sites cannot unset
     header["job-name"] = job_name(launch, chunk)
     if not gang:
@@ -138,8 +137,10 @@ def batch_script(
     if site.container and (start := container_lines(site.container, view or HostView(), _variables(site))):
         lines += ["", "# container", *start]
     # the variable lets entries use submitit.JobEnvironment
-    lines += ["", "# command", "export SUBMITIT_EXECUTOR=slurm", _command(launch, chunk, site, view), ""]
-    return with_components("\n".join(lines), flags, [first, *others], site, minutes)
+    lines += ["", "# command", "export SUBMITIT_EXECUTOR=slurm", command, ""]
+    return with_components(
+        "\n".join(lines), flags, [first, *others], whole_site, minutes, launch.asked.section
+    )
 
 
 def _flags(
@@ -148,7 +149,7 @@ def _flags(
     gang = launch.folder.job.layout == "gang"
     output = f"chunk{chunk.number}.{'%j' if gang or chunk.is_single else '%A_%a'}.out"
     # without srun the batch shell becomes the worker, or its runtime; else the step is signalled
-    notice = notice_signal(site.container) if gang or _has_pyxis(site) else "B:USR1"
+    notice = notice_signal(site.container) if gang or _starts_with_srun(site) else "B:USR1"
     flags: dict[str, Any] = {
         "comment": f"{NAME_PREFIX}:{launch.token}",
         "export": exported(site),
@@ -160,8 +161,6 @@ def _flags(
         # and all lost shards of an array.
         "requeue" if gang else "no-requeue": True,
         "no-kill": launch.asked.spare_nodes > 0,  # the job outlives a failed node
-        "account": site.account,
-        "qos": site.qos,
         "exclude": ",".join(launch.exclude),
     }
     # a segment waits for the parents as well: the one before it may never have run
@@ -182,6 +181,17 @@ def _shape_flags(resources: Resources) -> Flags:
     return {"nodes": str(num_nodes), "ntasks": str(num_nodes * per_node), "ntasks-per-node": str(per_node)}
 
 
+def _whole_node_flags(part: GangPart, site: Site) -> Flags:
+    """``--nodes`` for ranks without a shape, since centres that give whole nodes demand it of every job."""
+    if not site.whole_nodes or sets_shape(site, has_gpus=part.gpus > 0):
+        return {}
+    sizes = [(site.cores_per_node, max(1, part.cpus)), (site.gpus_per_node, part.gpus)]
+    if not MEMORY & with_dashes(site.flags).keys():
+        sizes.append((site.memory_bytes_per_node, part.memory_bytes))
+    per_node = 1 if part.ranks == 1 else min(size // need for size, need in sizes if need)
+    return {"nodes": str(-(-part.ranks // per_node))} if per_node else {}
+
+
 def sets_shape(site: Site, *, has_gpus: bool) -> bool:
     """Whether the site's flags fix the nodes of a gang, or the tasks on each."""
     flags = flags_of(site, has_gpus=has_gpus)
@@ -193,7 +203,8 @@ def escaped(path: str) -> str:
     return path.replace("\\", "\\\\").replace("%", "%%")
 
 
-def _command(launch: Launch, chunk: LaunchChunk, site: Site, view: HostView | None) -> str:
+def _command(launch: Launch, chunk: LaunchChunk, whole_site: Site, view: HostView | None) -> str:
+    site = whole_site.for_job(launch.asked)
     python = site.container.python if site.container else site.python
     options = view.python_options if view else ()
     words = [
@@ -206,9 +217,9 @@ def _command(launch: Launch, chunk: LaunchChunk, site: Site, view: HostView | No
     parts = parts_of(launch.asked)
     if launch.folder.job.layout == "gang":
         words += ["--segment", str(chunk.segment)]
-        srun = shlex.join(srun_words(parts, site, words, view))
+        srun = shlex.join(srun_words(parts, whole_site, words, view, launch.asked.section))
         return "\n".join([*gpu_lines(parts, site), *_supervised(srun, launch, chunk, site)])
-    if _has_pyxis(site):
+    if _starts_with_srun(site):
         task = replace(parts[0], ranks=1)
         return "exec " + shlex.join(srun_words([task], replace(site, srun_args=()), words, view))
     return "exec " + shlex.join([*_container_words(parts[0], site, view), *words])
@@ -234,8 +245,8 @@ def _supervised(srun: str, launch: Launch, chunk: LaunchChunk, site: Site) -> li
     return [f"{has_module} 2>/dev/null && {command}", f"echo {shlex.quote(note)}", f"exec {srun}"]
 
 
-def _has_pyxis(site: Site) -> bool:
-    return site.container is not None and site.container.runtime == "pyxis"
+def _starts_with_srun(site: Site) -> bool:
+    return site.container is not None and site.container.starts_with_srun
 
 
 def _variables(site: Site) -> list[str]:
@@ -250,7 +261,7 @@ def _set_variables(site: Site) -> dict[str, str]:
 
 def _has_gpus(part: GangPart, site: Site) -> bool:
     """Whether a part gets GPUs, by its own resources or by the site's flags."""
-    return any(_canonical_name(*flag) in _GPUS for flag in part_flags({}, part, site).items())
+    return part.gpus > 0 or any(canonical_name(*flag) in GPUS for flag in part_flags({}, part, site).items())
 
 
 def _container_words(part: GangPart, site: Site, view: HostView | None) -> list[str]:
@@ -271,11 +282,19 @@ def parts_of(resources: Resources) -> tuple[GangPart, ...]:
     )
 
 
+def part_sites(parts: Sequence[GangPart], site: Site, section: str) -> list[Site]:
+    """The flat site of each part of a gang: each has its own place, but one script starts them all."""
+    job = site.for_kind(has_gpus=any(part.gpus for part in parts), section=section)
+    shared = {key: getattr(job, key) for key in ("setup", "python", "container", "srun_args")}
+    return [replace(site.for_kind(has_gpus=part.gpus > 0, section=section), **shared) for part in parts]
+
+
 def size_flags(part: GangPart, site: Site) -> dict[str, str]:
     """Flags for a part's task count, partition and constraint."""
+    site = site.for_kind(has_gpus=part.gpus > 0)
     return {
         "ntasks": str(part.ranks),
-        "partition": site.gpu_partition if part.gpus and site.gpu_partition else site.partition,
+        "partition": site.partition,
         "constraint": part.constraint or site.constraint,
     }
 
@@ -287,17 +306,25 @@ def memory_per_cpu(part: GangPart) -> str:
 
 def part_flags(common: Mapping[str, str | bool], part: GangPart, site: Site) -> Flags:
     """All flags of a part: its size and the job's common flags, overridden by the site's."""
+    site = site.for_kind(has_gpus=part.gpus > 0)
     cpus = str(flags_of(site, has_gpus=part.gpus > 0).get("cpus-per-task", ""))
-    size = {
+    own = {
+        "account": site.account,
+        "qos": site.qos,
         "cpus-per-task": str(part.cpus),
         "mem-per-cpu": memory_per_cpu(replace(part, cpus=int(cpus)) if cpus.isdigit() else part),
         "gpus-per-task": f"{site.gpu_type}:{part.gpus}".lstrip(":") if part.gpus else "",
     }
-    return with_site({**common, **size_flags(part, site), **size}, site, has_gpus=part.gpus > 0)
+    return with_site({**common, **size_flags(part, site), **own}, site, has_gpus=part.gpus > 0)
 
 
 def with_components(
-    script: str, flags: Mapping[str, str], parts: Sequence[GangPart], site: Site, minutes: int
+    script: str,
+    flags: Mapping[str, str],
+    parts: Sequence[GangPart],
+    site: Site,
+    minutes: int,
+    section: str = "",
 ) -> str:
     """Add the other parts as components to the script of the first; ``flags`` are those of the whole job."""
     if len(parts) == 1:
@@ -305,8 +332,8 @@ def with_components(
     lines = script.splitlines(keepends=True)
     end = max(number for number, line in enumerate(lines) if line.startswith("#SBATCH")) + 1
     added: list[str] = []
-    for part in parts[1:]:
-        own = part_flags({**flags, "time": str(minutes)}, part, site)
+    for part, place in zip(parts[1:], part_sites(parts, site, section)[1:], strict=True):
+        own = part_flags({**flags, "time": str(minutes)}, part, place) | _whole_node_flags(part, place)
         added.append("#SBATCH hetjob\n")
         added += [f"{header_line(key, own[key])}\n" for key in sorted(own) if key not in _JOB_WIDE]
     return "".join([*lines[:end], *added, *lines[end:]])
@@ -326,12 +353,18 @@ def gpu_lines(parts: Sequence[GangPart], site: Site) -> list[str]:
 
 
 def srun_words(
-    parts: Sequence[GangPart], site: Site, worker: Sequence[str], view: HostView | None = None
+    parts: Sequence[GangPart],
+    site: Site,
+    worker: Sequence[str],
+    view: HostView | None = None,
+    section: str = "",
 ) -> list[str]:
     """The ``srun`` command that starts ``worker`` on all ranks of a gang as one step."""
     # the batch shell holds the allowed variables and the site's; srun alone would drop the latter
     words = ["srun"]
+    sites = part_sites(parts, site, section)
     for number, part in enumerate(parts):
+        site = sites[number]
         group = [f"--het-group={number}"] if len(parts) > 1 else []
         export = "--export=ALL"
         if site.container:
@@ -348,22 +381,13 @@ def srun_words(
 
 def flags_of(site: Site, *, has_gpus: bool) -> Flags:
     """The site's flags for a job; those about GPUs stay out of a partition for CPUs."""
-    flags = {name.replace("_", "-"): value for name, value in site.flags.items()}
-    if has_gpus or site.gpu_partition in ("", site.partition):
-        return flags
-    return {name: value for name, value in flags.items() if "gpu" not in _canonical_name(name, value)}
-
-
-def _canonical_name(name: str, value: str | bool) -> str:
-    return "gpus" if name in ("gres", "tres-per-task") and "gpu" in str(value) else name
+    return with_dashes(site.for_kind(has_gpus=has_gpus).flags)
 
 
 def with_site(ours: Mapping[str, str | bool], site: Site, *, has_gpus: bool) -> Flags:
     """Our flags with the site's in place of those that mean the same; an empty value removes a flag."""
     theirs = flags_of(site, has_gpus=has_gpus)
-    named = {_canonical_name(name, value) for name, value in theirs.items()}
-    replaced = {name for names in _ALTERNATIVES if names & named for name in names}
-    flags = {name: value for name, value in ours.items() if name not in replaced} | theirs
+    flags = override_flags({**ours, "clusters": site.for_kind(has_gpus=has_gpus).cluster}, theirs)
     flags |= {name: f"{ours[name]},{theirs[name]}" for name in _LISTS if ours.get(name) and theirs.get(name)}
     return {name: value for name, value in flags.items() if value}
 

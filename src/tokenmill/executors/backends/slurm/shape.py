@@ -6,13 +6,15 @@ network, which is about ten times slower than the links within a node.
 
 import math
 import re
+import shutil
 from collections.abc import Sequence
 from dataclasses import replace
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, Fields, count_gpus
-from tokenmill.executors.backends.slurm.script import MEMORY, part_flags, parts_of, sets_shape
+from tokenmill.executors.backends.slurm.script import part_flags, part_sites, parts_of, sets_shape
 from tokenmill.executors.job import Resources
+from tokenmill.executors.sites.flags import MEMORY
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.submissions import warn_once
 
@@ -44,6 +46,7 @@ def with_shape(resources: Resources, job: str, site: Site, cluster: ClusterFacts
     """
     if resources.parts:
         return resources
+    site = site.for_job(resources)
     if sets_shape(site, has_gpus=resources.gpus > 0):
         _check_site_shape(resources, job, site)
         return resources
@@ -54,7 +57,8 @@ def with_shape(resources: Resources, job: str, site: Site, cluster: ClusterFacts
         per_node = choose_tasks_per_node(num_ranks, capacity, groups)
         # 11 ranks that need not be close are better off on two unequal nodes than on eleven.
         is_packed = resources.gpus > 0 and num_ranks > 1 and 2 * per_node >= min(num_ranks, capacity)
-        if not (groups or resources.spare_nodes or is_packed):
+        fills_nodes = site.whole_nodes and 1 < per_node == min(num_ranks, capacity)
+        if not (groups or resources.spare_nodes or is_packed or fills_nodes):
             return resources
     _warn_of_split_groups(resources, job, per_node)
     num_nodes = num_ranks // per_node + resources.spare_nodes
@@ -72,6 +76,7 @@ def with_shape(resources: Resources, job: str, site: Site, cluster: ClusterFacts
 
 def count_needed_nodes(resources: Resources, site: Site, cluster: ClusterFacts) -> int:
     """Return the nodes that a gang takes at least, with its spares."""
+    site = site.for_job(resources)
     flags = part_flags({}, parts_of(resources)[0], site)
     if match := re.match(r"\d+", str(flags.get("nodes", ""))):
         return int(match[0])
@@ -81,7 +86,8 @@ def count_needed_nodes(resources: Resources, site: Site, cluster: ClusterFacts) 
 
 def find_partitions(resources: Resources, site: Site, cluster: ClusterFacts) -> str:
     """Return the partitions, separated by commas, in which the tasks with these resources may run."""
-    named = (str(part_flags({}, part, site).get("partition", "")) for part in parts_of(resources))
+    sites = part_sites(parts_of(resources), site, resources.section)
+    named = (str(each.flags.get("partition", each.partition) or "") for each in sites)
     return ",".join(name or cluster.default_partition for name in named)
 
 
@@ -91,6 +97,8 @@ def _ranks_per_node(resources: Resources, site: Site, cluster: ClusterFacts) -> 
     types = [each for each in cluster.node_types if each["partition"] in partitions]
     wanted = set(re.findall(r"[\w.-]+", site.constraint))
     types = [each for each in types if wanted & set(each["features"].split(","))] or types
+    if not types and (site.gpus_per_node if resources.gpus else site.cores_per_node):
+        types = [{"cpus": "0", "memory": "0", "gres": "", "count": "1"}]  # only the site describes them
     room: dict[int, int] = {}
     for each in types:
         capacity = _capacity(each, resources, site)
@@ -98,20 +106,27 @@ def _ranks_per_node(resources: Resources, site: Site, cluster: ClusterFacts) -> 
     if any(room):
         return max(room, key=lambda capacity: (room[capacity], capacity))
     if resources.gpus:
-        return max(1, ASSUMED_GPUS_PER_NODE // resources.gpus)
+        is_shown = any(count_gpus(each["gres"], site.gpu_type) for each in types)
+        if resources.tasks > 1 and not (site.gpus_per_node or is_shown) and shutil.which("sinfo"):
+            warn_once(
+                f"sinfo shows no GPUs in partition {','.join(partitions) or 'of GPU jobs'}, so a node is "
+                f"assumed to have {ASSUMED_GPUS_PER_NODE}: write gpus_per_node: N in site {site.name}"
+            )
+        return max(1, (site.gpus_per_node or ASSUMED_GPUS_PER_NODE) // resources.gpus)
     return max(resources.node_groups, default=1)
 
 
 def _capacity(node: Fields, resources: Resources, site: Site) -> int:
     flags = part_flags({}, parts_of(resources)[0], site)
     cpus = str(flags.get("cpus-per-task", ""))
-    limits = [int(node["cpus"].rstrip("+")) // max(1, int(cpus) if cpus.isdigit() else resources.cpus)]
-    memory_bytes = int(node["memory"].rstrip("+")) * MEGABYTE
+    cores = site.cores_per_node or int(node["cpus"].rstrip("+"))
+    limits = [cores // max(1, int(cpus) if cpus.isdigit() else resources.cpus)] if cores else []
+    memory_bytes = site.memory_bytes_per_node or int(node["memory"].rstrip("+")) * MEGABYTE
     is_ours = not MEMORY & site.flags.keys()
     if is_ours and memory_bytes > MEGABYTE:  # nodes without configured memory report 1 MiB
         limits.append(memory_bytes // max(1, resources.memory_bytes))
     if resources.gpus:
-        limits.append(count_gpus(node["gres"], site.gpu_type) // resources.gpus)
+        limits.append((site.gpus_per_node or count_gpus(node["gres"], site.gpu_type)) // resources.gpus)
     return min(limits)
 
 

@@ -37,6 +37,7 @@ def describe_excess_time(jobs: Sequence[Job], site: Site, cluster: ClusterFacts)
 def _describe_fix(names: Sequence[str], seconds: int, site: Site) -> str:
     # The site's flag replaces a job's own time. It also reaches the jobs that the loader adds, such as
     # import-model, which --set does not know.
-    if "time" in site.flags or len(names) > _MAX_OVERRIDES or any("-" in name for name in names):
+    has_flag = any("time" in each.flags for each in site.job_sites())
+    if has_flag or len(names) > _MAX_OVERRIDES or any("-" in name for name in names):
         return f'write flags: {{time: "{seconds // 60}"}} or another partition in site {site.name}'
     return " ".join(f"--set {shlex.quote(f'jobs.{name}.resources.time_seconds={seconds}')}" for name in names)
