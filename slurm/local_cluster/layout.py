@@ -9,13 +9,16 @@ daemons run on separate hosts instead (machines.py), which see that folder as CL
 
 import getpass
 import shlex
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
+
+from profiles import PROFILES, Profile
 
 PORTS_PER_CLUSTER = 200
 MAX_NODES = 180
 _FIRST_NODE_PORT = 10
 CHECKOUT = Path(__file__).resolve().parents[2]
+RULES = Path(__file__).resolve().with_name("rules")
 
 # of separate hosts
 LOGIN_HOSTS = ("login", "login2")
@@ -30,55 +33,6 @@ SCRATCH = Path("/srv/scratch")
 def default_folder() -> Path:
     """Default folder of a user's cluster."""
     return Path("/var/tmp") / f"tokenmill-slurm-{getpass.getuser()}"  # noqa: S108 - per user, mode checked by munge
-
-
-@dataclass(frozen=True, kw_only=True)
-class Profile:
-    """Rules like those of a real site."""
-
-    settings: dict[str, object] = field(default_factory=dict)
-    """Lines of slurm.conf."""
-    partitions: str = ""
-    """Options of every partition."""
-    max_time: str = "INFINITE"
-    """Of the partitions but ``short``."""
-    max_array_tasks: int = 0
-    """Tasks of an array; 0: as MaxArraySize allows."""
-    has_prolog: bool = False
-    """A prolog fails once if the file ``fail-prolog`` is in the cluster's folder, and the job is held."""
-    max_submit_jobs: int = 0
-    """Jobs of a user in the queue; 0: any number."""
-    gpu_type: str = ""
-    """Type of the GPUs."""
-    options: dict[str, object] = field(default_factory=dict)
-    """Options of ``start`` that it implies."""
-
-
-PROFILES = {
-    "plain": Profile(),
-    "campus": Profile(
-        settings={"MaxMemPerCPU": 2000, "EnforcePartLimits": "NO", "JobAcctGatherParams": "OverMemoryKill"},
-        partitions=" Hidden=YES",
-        max_time="240",
-        max_array_tasks=7,
-        has_prolog=True,
-    ),
-    "national": Profile(
-        settings={
-            "MaxMemPerNode": 12000,
-            "EnforcePartLimits": "ALL",
-            "AccountingStorageEnforce": "limits,qos",
-        },
-        max_time="240",
-        max_submit_jobs=20,
-        gpu_type="a100",
-        options={"accounting": True, "gpus": 2},
-    ),
-    "minimal": Profile(
-        settings={"MaxArraySize": 0, "SelectTypeParameters": "CR_CPU", "DefMemPerCPU": 0},
-        options={"memory": 1},
-    ),
-}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,6 +67,8 @@ class Cluster:
     """Path prefix of the devices that represent GPUs; empty: GPUs are only counted."""
     profile: str = "plain"
     """Name in PROFILES."""
+    member: str = ""
+    """A further user of the profile's accounts."""
     hosts: bool = False
     """Every node is a separate host, and so are two login hosts."""
     name_cache_seconds: int = 30
@@ -271,13 +227,26 @@ def _nodes(cluster: Cluster) -> str:
             if i < cluster.gpu_nodes
             else ""
         )
+        if cluster.rules.gpu_feature:
+            gres += f" Features={cluster.rules.gpu_feature if i < cluster.gpu_nodes else 'cpu'}"
         host, address = (name, cluster.address_of(name)) if cluster.hosts else (cluster.host, "127.0.0.1")
         place = f"NodeHostname={host} NodeAddr={address} Port={cluster.port_of(name)}"
         lines.append(f"NodeName={name} {place} {size} State=UNKNOWN{gres}\n")
     return "".join(lines)
 
 
+def _own_partitions(cluster: Cluster) -> str:
+    half = (cluster.nodes + 1) // 2
+    nodes = {"gpu": cluster.names[:half], "cpu": cluster.names[half:-1], "service": cluster.names[-1:]}
+    return "".join(
+        f"PartitionName={each.name} Nodes={','.join(nodes[each.nodes])} PreemptMode=OFF {each.options}\n"
+        for each in cluster.rules.own_partitions
+    )
+
+
 def _partitions(cluster: Cluster) -> str:
+    if cluster.rules.own_partitions:
+        return _own_partitions(cluster)
     every = f"n[1-{cluster.nodes}]"
     rows = [
         ("cpu", every, "Default=YES MaxTime=INFINITE PriorityTier=10 PreemptMode=OFF"),
@@ -298,6 +267,8 @@ def slurm_conf(cluster: Cluster) -> str:
     settings = {**_identity(cluster), **_behaviour(cluster), **_accounting(cluster), **cluster.rules.settings}
     settings |= _binding(cluster)
     settings |= {"Prolog": cluster.mounted / "etc/prolog.sh"} if cluster.rules.has_prolog else {}
+    if cluster.rules.submit_filter:
+        settings["JobSubmitPlugins"] = "lua"
     return _lines(settings) + _nodes(cluster) + _partitions(cluster)
 
 
@@ -324,6 +295,17 @@ def slurmdbd_conf(cluster: Cluster) -> str:
     )
 
 
+def database_changes(cluster: Cluster) -> list[str]:
+    """Commands of sacctmgr that add the cluster, and the profile's QOS, accounts and users."""
+    changes = ["add cluster tokenmill"]
+    for name, limits in cluster.rules.qos.items():
+        changes.append(f"modify qos normal set {limits}" if name == "normal" else f"add qos {name} {limits}")
+    users = ",".join(sorted({cluster.user, cluster.member or cluster.user}))
+    for name, options in cluster.rules.accounts.items():
+        changes += [f"add account {name}", f"add user {users} account={name} {options}"]
+    return changes
+
+
 def gres_conf(cluster: Cluster) -> str:
     """Text of gres.conf; with devices, SLURM sets CUDA_VISIBLE_DEVICES."""
     if not cluster.gpus:
@@ -338,7 +320,8 @@ def env_sh(cluster: Cluster) -> str:
     if cluster.hosts:
         program = shlex.quote(str(CHECKOUT / "slurm/local_cluster/hosts"))
         return f'hosts() {{ {program} --folder {cluster.folder} "$@"; }}\n'
-    return (
+    wrappers = f'export PATH="{cluster.folder}/bin:$PATH"\n' if cluster.rules.wrapper else ""
+    return wrappers + (
         f"export SLURM_CONF={cluster.folder}/etc/slurm.conf\n"
         'case ":$PATH:" in *:/usr/sbin:*) ;; *) export PATH="$PATH:/usr/sbin" ;; esac\n'
         "# the nodes share one host, so ranks must meet over loopback and not through shared memory\n"
@@ -379,6 +362,10 @@ def files(cluster: Cluster) -> dict[str, str]:
         out[f"etc/{node}/mpi.conf"] = f"PMIxCliTmpDirBase={cluster.folder}/spool/{node}.pmix\n"
     if cluster.rules.has_prolog:
         out["etc/prolog.sh"] = f"#!/bin/sh\n! /bin/rm {cluster.mounted}/fail-prolog\n"
+    if name := cluster.rules.submit_filter:
+        out["etc/job_submit.lua"] = (RULES / name).read_text() + (RULES / "job_submit.lua").read_text()
+    if program := cluster.rules.wrapper:
+        out[f"bin/{program}"] = (RULES / f"{program}.sh").read_text()
     if cluster.accounting:
         out["etc/slurmdbd.conf"] = slurmdbd_conf(cluster)
     return out | {"env.sh": env_sh(cluster)}

@@ -1,0 +1,26 @@
+# Jean Zay (IDRIS), with its H100 nodes. NOT RUN THERE: see docs/centres.md. Copy it, and replace `project`.
+# Source: http://www.idris.fr/en/docs/jean-zay/slurm/slurm_partitions_cpu and slurm_partitions_gpu
+flags:
+  hint: nomultithread
+  mem: ""                   # memory follows from the cores; raise a job's `cpus` to get more
+poll_seconds: 30
+cpu_jobs:
+  partition: cpu_p1
+  account: project@cpu
+  qos: qos_cpu-t3           # up to 20 hours
+  cores_per_node: 40
+  memory_bytes_per_node: 160_000_000_000
+gpu_jobs:
+  partition: gpu_p6
+  account: project@h100
+  qos: qos_gpu_h100-t3      # up to 20 hours
+  constraint: h100
+  setup: [module load arch/h100]
+  cores_per_node: 96
+  gpus_per_node: 4
+controllers:
+  partition: prepost        # its hours are not charged
+  billing_weights: {cpu: 0}
+sections:
+  long_training:            # --set jobs.train.resources.section=long_training
+    qos: qos_gpu_h100-t4    # up to 100 hours, on few nodes

@@ -1,0 +1,27 @@
+# LUMI (EuroHPC, CSC). NOT RUN THERE: see docs/centres.md. Copy it, and replace `project`.
+# Source: https://docs.lumi-supercomputer.eu/runjobs/scheduled-jobs/partitions/ and runjobs/lumi_env/billing/
+# Its GPUs are AMD's: they need the ROCm build of torch, with which tokenmill has not been tested.
+account: project
+poll_seconds: 30
+cpu_jobs:
+  partition: standard       # up to 2 days
+  whole_nodes: true
+  max_jobs: 100
+  cores_per_node: 128
+  memory_bytes_per_node: 240_000_000_000
+  billing_weights: {node: 128}  # core-hours
+gpu_jobs:
+  partition: standard-g     # up to 2 days
+  whole_nodes: true
+  max_jobs: 200
+  cores_per_node: 56
+  gpus_per_node: 8          # SLURM counts each half of an MI250X
+  memory_bytes_per_node: 515_000_000_000
+  billing_weights: {node: 4}    # GPU-hours
+controllers: &small
+  partition: small          # billed by the core
+  whole_nodes: false
+  max_jobs: 200
+  billing_weights: {cpu: 1}
+sections:
+  small: *small             # for a job that cannot fill a node: --set jobs.JOB.resources.section=small
