@@ -57,7 +57,9 @@ class Cluster:
     nodes: int = 4
     """Number of slurmd."""
     profile: str = "plain"
-    """Its rules, see slurm/local_cluster/layout.py."""
+    """Its rules, see slurm/local_cluster/profiles.py."""
+    member: str = ""
+    """A further user of the profile's accounts."""
 
     @property
     def environment(self) -> dict[str, str]:
@@ -72,6 +74,7 @@ class Cluster:
         command += ["--max-array-size", "11", "--slurmd-timeout", str(SLURMD_TIMEOUT)]
         command += ["--message-timeout", str(MESSAGE_TIMEOUT), "--profile", self.profile]
         command += ["--accounting"] if self.accounting else []
+        command += ["--member", self.member]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=900)
         return "" if done.returncode == 0 else done.stderr.strip()
 
@@ -188,14 +191,23 @@ class Cluster:
 
 @contextlib.contextmanager
 def running_cluster(
-    profile: str = "plain", *, accounting: bool = False, existing: Path | None = None
+    profile: str = "plain",
+    *,
+    accounting: bool = False,
+    existing: Path | None = None,
+    nodes: int = 4,
+    member: str = "",
 ) -> Iterator[Cluster]:
     """A new cluster that is removed on exit, or the one that is running in the folder ``existing``."""
     if existing:
         yield Cluster(folder=existing.resolve())
         return
     folder = Path(tempfile.mkdtemp(prefix="tm-faults-", dir="/tmp"))  # sockets want short paths
-    cluster = Cluster(folder=folder / "lab", profile=profile, accounting=accounting)
+    if member:
+        folder.chmod(0o711)  # the member's commands read the configuration
+    cluster = Cluster(
+        folder=folder / "lab", profile=profile, accounting=accounting, nodes=nodes, member=member
+    )
     try:
         if problem := cluster.start():
             sys.exit(f"error: no cluster could be started: {problem}")

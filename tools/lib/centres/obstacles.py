@@ -1,0 +1,118 @@
+"""What a centre's administrators and hardware do to a run, one obstacle after the other."""
+
+import contextlib
+import json
+import re
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from lib.centres.pause import RELEASE
+from lib.cluster import Cluster, is_dead, kill
+from lib.program import Row, new_row
+from lib.runs import wait_until
+
+TIME_LIMIT_STEP = 10
+LOST_NODE_STEP = 25
+"""The steps at which the training waits for its obstacles."""
+_PATIENCE_SECONDS = 420
+
+
+class StuckRunError(Exception):
+    """A run has not reached the state that the next obstacle needs."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ObstacleCourse:
+    """The obstacles of one run."""
+
+    cluster: Cluster
+    run: Path
+    pauses: Path
+    """Folder in which paused workers say where they are."""
+    messages: list[dict[str, Any]]
+    """What the user's webhook has received."""
+    has_failed: Callable[[], bool]
+    """Whether the user's command has failed."""
+    rows: list[Row] = field(default_factory=list)
+
+    def disturb_workers(self) -> None:
+        """Kill two workers of the first job, and then the node of another."""
+        self.expect("three workers", lambda: len(self._find_workers()) >= 3)
+        with self._alerting("killed workers", "worker_lost"):
+            for pid in sorted(self._find_workers())[:2]:
+                kill(pid)
+        self.expect("a worker that is left", lambda: bool(self._find_workers()))
+        with self._alerting("a lost node of workers", "worker_lost|restart"):
+            self._lose_node(min(self._find_workers().values()))
+            (self.pauses / RELEASE).touch()
+
+    def disturb_training(self) -> None:
+        """End the training's allocation, keep it from the next one in three ways, and then kill its node."""
+        job = self._await_step(TIME_LIMIT_STEP)["job_id"]
+        partition, account, used = self._administer(f"squeue -h -j {job} -o %P|%a|%M").strip().split("|")
+        with self._alerting("a drained partition", "obstacle", "drain|inactive"):
+            self._administer(f"scontrol update partition={partition} state=drain")
+            self._administer(f"scontrol update job={job} timelimit={int(used.split(':')[0]) + 2}")
+        with self._alerting("a maintenance", "obstacle", "ReqNodeNotAvail|maintenance"):
+            self._administer(
+                "scontrol create reservation=works starttime=now duration=120 users=root nodes=ALL "
+                "flags=maint,ignore_jobs"
+            )
+            self._administer(f"scontrol update partition={partition} state=up")
+        with self._alerting("used-up hours", "obstacle", "AssocGrpCPUMinutes"):
+            self._administer(f"sacctmgr -i modify account {account} set GrpTRESMins=cpu=1")
+            self._administer("scontrol delete reservation=works")
+        self._administer(f"sacctmgr -i modify account {account} set GrpTRESMins=cpu=1000000")
+        node = self._await_step(LOST_NODE_STEP)["node"]
+        with self._alerting("a lost node of the training", "restart|worker_lost"):
+            self._lose_node(node)
+
+    def has_ended(self) -> bool:
+        """Whether the user has been told of the run's end."""
+        return any(message["event"] == "run_ended" for message in self.messages)
+
+    def expect(self, what: str, check: Callable[[], bool]) -> None:
+        """Wait for a state of the run; raise StuckRunError if it does not come."""
+        wait_until(lambda: check() or self.has_ended() or self.has_failed(), _PATIENCE_SECONDS, step=0.5)
+        if not wait_until(check, 1):
+            queue = self.cluster.client("squeue", "-o", "%i %j %T %r")
+            raise StuckRunError(f"waited in vain for {what}; the queue:\n{queue}")
+
+    @contextlib.contextmanager
+    def _alerting(self, obstacle: str, kinds: str, reason: str = "") -> Iterator[None]:
+        """After the block, wait until the webhook has a new alert of one of these kinds, with this reason."""
+        began = time.time()
+
+        def find_alerts() -> list[str]:
+            events = [event for message in self.messages for event in message.get("events", ())]
+            new = [event for event in events if event["time"] >= began and re.fullmatch(kinds, event["kind"])]
+            return [event["text"] for event in new if re.search(reason, event["text"], re.IGNORECASE)]
+
+        yield
+        self.expect(f"the alert of {obstacle}", lambda: bool(find_alerts()))
+        name, alerts = self.cluster.profile, find_alerts()
+        print(f"{name}, {obstacle}, after {time.time() - began:.0f} s: {alerts[0]}", flush=True)
+        self.rows.append(new_row(f"{name}: {obstacle}", len(alerts), "alerts", at_least=1))
+
+    def _find_workers(self) -> dict[int, str]:
+        """Return the nodes of the paused workers, by process id."""
+        paths = [path for path in self.pauses.glob("*.json") if not is_dead(int(path.stem))]
+        return {int(path.stem): json.loads(path.read_text())["node"] for path in paths}
+
+    def _await_step(self, step: int) -> Any:
+        pattern = f"jobs/train-*/holds/{step}.json"
+        self.expect(f"step {step} of the training", lambda: any(self.run.glob(pattern)))
+        return json.loads(next(self.run.glob(pattern)).read_text())
+
+    def _lose_node(self, node: str) -> None:
+        """Kill all processes of a node, and boot it again once SLURM has noticed."""
+        self.cluster.kill_node(node)
+        self.expect(f"{node} to be down", lambda: "down" in self.cluster.client("sinfo", "-h", "-n", node))
+        if problem := self.cluster.start():
+            raise StuckRunError(problem)
+
+    def _administer(self, command: str) -> str:
+        return self.cluster.client(*command.split())
