@@ -11,6 +11,7 @@ from tokenmill.executors.backends.slurm import client as slurm_client
 from tokenmill.executors.backends.slurm import executor as slurm
 from tokenmill.executors.backends.slurm import limits as slurm_limits
 from tokenmill.executors.backends.slurm.limits import bounded, fitted
+from tokenmill.executors.backends.slurm.policy.user_limits import QOS_COLUMNS
 from tokenmill.executors.backends.slurm.script import batch_script, gpu_lines, part_flags
 from tokenmill.executors.backends.slurm.states import ends_of, obstacle_of
 from tokenmill.executors.control.driver import run_recipe
@@ -29,7 +30,8 @@ ANSWERS = {
     "PartitionName=gpu Default=NO State=UP QoS=brief MaxTime=UNLIMITED MaxMemPerNode=50000\n",
     "sinfo": "cpu|4|64000|(null)\ncpu|8|12000|(null)\ngpu|32|90000|gpu:h100:4(S:0-1)\n",
     "assoc": "lab||normal,brief||50|\n",
-    "qos": "normal||\nbrief|4|02:00:00\n",
+    "qos": "".join(row + "|" * (len(QOS_COLUMNS) - 3) + "\n" for row in ("normal||", "brief|4|02:00:00")),
+    "assoc_mgr": "",
 }
 SITE = Site(name="s", gpu_partition="gpu")
 

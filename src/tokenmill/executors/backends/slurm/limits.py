@@ -13,6 +13,14 @@ from dataclasses import dataclass, replace
 
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import read_config, run_client
+from tokenmill.executors.backends.slurm.policy.user_limits import (
+    QOS_COLUMNS,
+    UserLimits,
+    find_associations,
+    parse_records,
+    resolve_limits,
+    seconds_of,
+)
 from tokenmill.executors.backends.slurm.script import flags_of, part_flags, part_sites, parts_of
 from tokenmill.executors.failures import memory_cap, time_cap
 from tokenmill.executors.job import GangPart, Resources
@@ -37,20 +45,6 @@ class PartitionLimits:
     def has_memory(self) -> bool:
         """False if nodes have the default RealMemory of 1, so that any request for memory is refused."""
         return self.memory_bytes > MEGABYTE
-
-
-def seconds_of(text: str) -> float:
-    """Seconds of a time limit in any of SLURM's forms.
-
-    >>> [seconds_of(text) for text in ("30", "1:30", "02:00:00", "1-12", "UNLIMITED")]
-    [1800, 90, 7200, 129600, inf]
-    """
-    if not (match := re.fullmatch(r"(?:(\d+)-)?(\d+(?::\d+){0,2})", text)):
-        return math.inf
-    numbers = [int(number) for number in match[2].split(":")]
-    units = (3600, 60, 1) if match[1] or len(numbers) == 3 else (60, 1)
-    seconds = sum(number * unit for number, unit in zip(numbers, units, strict=False))
-    return 86_400 * int(match[1] or 0) + seconds or math.inf
 
 
 def count_gpus(gres: str, gpu_type: str = "") -> int:
@@ -112,14 +106,21 @@ class ClusterFacts:
     @functools.cached_property
     def associations(self) -> list[Fields]:
         """Accounts of this user, with their limits."""
-        return self._sacctmgr(
-            "account,partition,qos,defaultqos,maxsubmit,maxwall", "assoc", f"user={getpass.getuser()}"
-        )
+        where = [f"user={getpass.getuser()}"]
+        if name := self.config.get("ClusterName"):  # one database may serve several clusters
+            where.append(f"cluster={name}")
+        return self._sacctmgr("account,partition,qos,defaultqos,maxsubmit,maxwall", "assoc", *where)
 
     @functools.cached_property
     def qualities(self) -> dict[str, Fields]:
         """Name of a QOS -> its limits."""
-        return {each["name"]: each for each in self._sacctmgr("name,maxsubmitpu,maxwall", "qos")}
+        return {each["name"]: each for each in self._sacctmgr(",".join(QOS_COLUMNS), "qos")}
+
+    @functools.cached_property
+    def usage(self) -> list[Fields]:
+        """Limits and usage of each QOS, each account and this user's associations, as slurmctld has them."""
+        where = [f"users={getpass.getuser()}", "flags=assoc,qos"]
+        return parse_records(_lines("scontrol", "--oneliner", "show", "assoc_mgr", *where))
 
     def _sacctmgr(self, names: str, *what: str) -> list[Fields]:
         if self.config.get("AccountingStorageEnforce", "none") == "none":
@@ -139,18 +140,37 @@ class ClusterFacts:
         size = int(self.config["MaxArraySize"])
         return min([(size, "MaxArraySize"), *((int(n), "max_array_tasks") for n in tasks)])
 
-    def policy(self, partition: str, account: str, qos: str) -> tuple[float, float]:
-        """Limits on job time and queued jobs: by the partition's QOS, the job's, or the association."""
-        own = [each for each in self.associations if account in ("", each["account"])]
-        association = next((each for each in own if each["partition"] in ("", partition)), {})
-        names = (
-            self.partitions.get(partition, {}).get("QoS", ""),
-            qos or association.get("defaultqos") or "normal",
+    def user_limits(self, partition: str = "", account: str = "", qos: str = "") -> UserLimits:
+        """Limits of this user's jobs; an empty name stands for the default.
+
+        Of a comma-separated list of partitions, the one that runs the most jobs counts.
+        """
+        names = (partition or self.default_partition).split(",")
+        limits = [self._user_limits(name, account, qos) for name in names if name in self.partitions]
+        return max(limits, key=lambda each: each.max_jobs, default=UserLimits())
+
+    def _user_limits(self, name: str, account: str, qos: str) -> UserLimits:
+        partition = {**self.partitions[name], "PartitionName": name}
+        if not re.search("limits|safe|all", self.config.get("AccountingStorageEnforce", "")):
+            return resolve_limits(partition, {}, {}, {})
+        associations = find_associations(self.associations, self.usage, name, account)
+        own = next(iter(associations.values()), {})
+        allowed = own.get("qos", "")
+        # Without a default, SLURM takes the only QOS that is allowed, or else "normal".
+        qos = qos or own.get("defaultqos") or ("normal" if "," in allowed else allowed)
+        return resolve_limits(
+            partition, self._qos(partition.get("QoS", "")), self._qos(qos.lower()), associations
         )
-        rules = [*(self.qualities.get(name, {}) for name in names), association]
-        seconds = next(filter(None, (rule.get("maxwall") for rule in rules)), "")
-        jobs = next(filter(None, (rule.get("maxsubmitpu", rule.get("maxsubmit")) for rule in rules)), "")
-        return seconds_of(seconds), _number(jobs)
+
+    def _qos(self, name: str) -> Fields:
+        if name not in self.qualities:
+            return {}
+        return self.qualities[name] | next((each for each in self.usage if each.get("QOS") == name), {})
+
+    def policy(self, partition: str, account: str, qos: str) -> tuple[float, float]:
+        """Limits on a job's seconds and on queued jobs; ``user_limits`` has all the others."""
+        limits = self.user_limits(partition, account, qos)
+        return limits.max_seconds, limits.max_submit or math.inf
 
     def limits(self, partitions: str, account: str = "", qos: str = "") -> PartitionLimits:
         """Limits in the default partition, or in the most generous of a comma-separated list."""
@@ -171,7 +191,7 @@ class ClusterFacts:
         nodes = [each for each in self.nodes if each["partition"] == name]
         sizes = (min(_number(each["memory"]), per_cpu * _number(each["cpus"])) for each in nodes)
         return PartitionLimits(
-            seconds=min(seconds_of(partition.get("MaxTime", "")), self.policy(name, account, qos)[0]),
+            seconds=self.user_limits(name, account, qos).max_seconds,
             memory_bytes=MEGABYTE * min(per_node, max(sizes, default=math.inf)),
             memory_per_cpu_bytes=MEGABYTE * per_cpu,
         )

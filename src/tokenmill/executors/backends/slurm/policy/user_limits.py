@@ -1,0 +1,252 @@
+"""The limits of QOS, association and partition that apply to a job, in SLURM's order of precedence.
+
+The first of these that sets a limit decides, even if a later one is stricter: the partition's QOS, the job's
+QOS (first with the flag OverPartQOS), the user's association. The Grp limits of an association and of all its
+parents apply together. The partition's own limits apply as well, unless a flag of the job's QOS lifts them.
+See SLURM's page "Resource Limits".
+
+Trackable resources (TRES) have SLURM's names: cpu, mem (in MiB), node, billing, gres/gpu, gres/gpu:TYPE.
+"""
+
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+__all__: list[str] = []
+
+JOBS = "jobs"
+"""Counted like a TRES of which every job takes one, so that its minutes are wall time."""
+_SETTINGS = {
+    # Name in sacctmgr(1): its kind, its column in sacctmgr, its key in ``scontrol show assoc_mgr``.
+    "MaxSubmitJobs": ("submitted", "maxsubmitpu", "MaxSubmitJobs"),
+    "MaxWall": ("job_minutes", "maxwall", "MaxWallPJ"),
+    "MaxSubmitJobsPerAccount": ("submitted", "maxsubmitpa", ""),
+    "GrpSubmitJobs": ("submitted", "grpsubmit", "GrpSubmitJobs"),
+    "MaxJobs": ("running", "maxjobspu", "MaxJobs"),
+    "MaxJobsPerAccount": ("running", "maxjobspa", ""),
+    "GrpJobs": ("running", "grpjobs", "GrpJobs"),
+    "MaxTRESPerUser": ("running", "maxtrespu", ""),
+    "MaxTRESPerAccount": ("running", "maxtrespa", ""),
+    "GrpTRES": ("running", "grptres", "GrpTRES"),
+    "MaxTRESPerJob": ("job", "maxtres", "MaxTRESPJ"),
+    "MaxTRESPerNode": ("node", "maxtrespernode", "MaxTRESPN"),
+    "MinTRESPerJob": ("minimum", "mintres", "MinTRESPJ"),
+    "MaxTRESMinsPerJob": ("job_minutes", "maxtresmins", "MaxTRESMinsPJ"),
+    "GrpTRESRunMins": ("job_minutes", "grptresrunmins", "GrpTRESRunMins"),
+    "GrpTRESMins": ("budget", "grptresmins", "GrpTRESMins"),
+    "GrpWall": ("budget", "grpwall", "GrpWall"),
+}
+QOS_COLUMNS = (
+    "name",
+    *(column for _, column, _ in _SETTINGS.values()),
+    "flags",
+    "usagefactor",
+    "limitfactor",
+)
+_PARTITION_SETTINGS = (
+    # Name in slurm.conf(5), its kind, what it counts, and the flag of a QOS that lifts it.
+    ("MaxTime", "job_minutes", JOBS, "PartitionTimeLimit"),
+    ("MaxNodes", "job", "node", "PartitionMaxNodes"),
+    ("MinNodes", "minimum", "node", "PartitionMinNodes"),
+)
+_AMOUNT = re.compile(r"(?:(?P<tres>.+)=)?(?P<number>\d[\d.:-]*)(?P<unit>[KMGTP]?)(?:\((?P<used>[\d.]+)\))?")
+_UNITS = ("", "K", "M", "G", "T", "P")
+Record = Mapping[str, str]
+
+
+@dataclass(frozen=True, kw_only=True)
+class PolicyLimit:
+    """One limit on one resource."""
+
+    kind: str
+    """What it bounds: one ``job``, one ``node`` of a job, a job's ``minimum``, a job's resources times its
+    minutes (``job_minutes``), all ``running`` or all ``submitted`` jobs, or the ``budget`` of minutes."""
+    setting: str
+    """SLURM's name, such as MaxTRESPerUser."""
+    source: str
+    """Who sets it and counts the usage, such as "QOS normal"."""
+    tres: str
+    value: float
+    used: float = 0.0
+
+    @property
+    def left(self) -> float:
+        """What is not used yet."""
+        return max(0.0, self.value - self.used)
+
+
+@dataclass(frozen=True, kw_only=True)
+class UserLimits:
+    """What this user may do with one partition, account and QOS; what SLURM does not show is unlimited."""
+
+    limits: tuple[PolicyLimit, ...] = ()
+    sources: frozenset[str] = frozenset()
+    """Every QOS and association that counts such a job."""
+    usage_factor: float = 1.0
+    """Minutes that the QOS charges for a minute."""
+
+    def select(self, *kinds: str) -> list[PolicyLimit]:
+        """Return the limits of these kinds, the lowest first."""
+        return sorted((each for each in self.limits if each.kind in kinds), key=lambda each: each.value)
+
+    def _lowest(self, *kinds: str) -> dict[str, float]:
+        return {each.tres: each.value for each in reversed(self.select(*kinds))}
+
+    @property
+    def max_jobs(self) -> float:
+        """Jobs that may run at once; every task of an array counts."""
+        return self._lowest("running").get(JOBS, math.inf)
+
+    @property
+    def max_submit(self) -> float:
+        """Jobs that may be running or queued."""
+        return self._lowest("submitted").get(JOBS, math.inf)
+
+    @property
+    def max_seconds(self) -> float:
+        """The longest time limit of a job."""
+        return 60 * self._lowest("job_minutes").get(JOBS, math.inf)
+
+    @property
+    def tres_per_job(self) -> dict[str, float]:
+        """TRES -> the most that one job can get, by any limit."""
+        return {tres: value for tres, value in self._lowest("job", "running").items() if tres != JOBS}
+
+    @property
+    def tres_per_user(self) -> dict[str, float]:
+        """TRES -> the most that all running jobs can hold together."""
+        return {tres: value for tres, value in self._lowest("running").items() if tres != JOBS}
+
+    @property
+    def minutes_left(self) -> dict[str, float]:
+        """TRES -> the minutes that are granted and not used yet."""
+        budgets = sorted(self.select("budget"), key=lambda each: -each.left)
+        return {each.tres: each.left for each in budgets}
+
+
+def seconds_of(text: str) -> float:
+    """Seconds of a time limit in any of SLURM's forms.
+
+    >>> [seconds_of(text) for text in ("30", "1:30", "02:00:00", "1-12", "UNLIMITED")]
+    [1800, 90, 7200, 129600, inf]
+    """
+    if not (match := re.fullmatch(r"(?:(\d+)-)?(\d+(?::\d+){0,2})", text)):
+        return math.inf
+    numbers = [int(number) for number in match[2].split(":")]
+    units = (3600, 60, 1) if match[1] or len(numbers) == 3 else (60, 1)
+    seconds = sum(number * unit for number, unit in zip(numbers, units, strict=False))
+    return 86_400 * int(match[1] or 0) + seconds or math.inf
+
+
+def parse_amounts(text: str) -> Iterator[tuple[str, float, float]]:
+    """Yield resource, amount and usage of each entry that has a number; times are in minutes.
+
+    >>> list(parse_amounts("cpu=N(4),node=5(2),mem=1.50G")), list(parse_amounts("02:00:00"))
+    ([('node', 5, 2.0), ('mem', 1536, 0.0)], [('jobs', 120, 0.0)])
+    """
+    for match in filter(None, map(_AMOUNT.fullmatch, text.split(","))):
+        if ":" in match["number"]:
+            value = seconds_of(match["number"]) / 60
+        else:
+            value = float(match["number"]) * 1024 ** _UNITS.index(match["unit"])
+        if match["tres"] == "mem" and match["unit"]:
+            value /= 1 << 20
+        if value < math.inf:
+            yield match["tres"] or JOBS, math.ceil(value), float(match["used"] or 0)
+
+
+def _read_limits(source: str, record: Record) -> Iterator[PolicyLimit]:
+    is_relative = "Relative" in record.get("flags", "")  # its TRES are percentages of the partition
+    for setting, (kind, column, key) in _SETTINGS.items():
+        for tres, value, used in parse_amounts(record.get(key) or record.get(column, "")):
+            if tres == JOBS or not is_relative:
+                yield PolicyLimit(
+                    kind=kind, setting=setting, source=source, tres=tres, value=value, used=used
+                )
+
+
+def _read_association_limits(associations: Mapping[str, Record], factor: float) -> Iterator[PolicyLimit]:
+    for depth, (source, record) in enumerate(associations.items()):
+        for limit in _read_limits(source, record):
+            # SLURM has already copied those other limits of the parents that the user inherits.
+            if depth == 0 or limit.setting.startswith("Grp"):
+                yield limit if limit.tres == JOBS else replace(limit, value=limit.value * factor)
+
+
+def _read_partition_limits(partition: Record, qos_flags: str) -> Iterator[PolicyLimit]:
+    source = f"partition {partition.get('PartitionName', '')}"
+    for setting, kind, tres, flag in _PARTITION_SETTINGS:
+        for _, value, _ in parse_amounts(partition.get(setting, "")):
+            if value and flag not in qos_flags:
+                yield PolicyLimit(kind=kind, setting=setting, source=source, tres=tres, value=value)
+
+
+def resolve_limits(
+    partition: Record, partition_qos: Record, job_qos: Record, associations: Mapping[str, Record]
+) -> UserLimits:
+    """Return the limits in effect; ``associations`` are the user's and then its parents, by their names."""
+    flags = job_qos.get("flags", "")
+    ordered = (job_qos, partition_qos) if "OverPartQOS" in flags else (partition_qos, job_qos)
+    qualities = {f"QOS {each['name']}": each for each in ordered if each}
+    first: dict[tuple[str, str], PolicyLimit] = {}
+    for source, record in qualities.items():
+        for limit in _read_limits(source, record):
+            first.setdefault((limit.setting, limit.tres), limit)
+    overridden = {(setting.removesuffix("PerAccount"), tres) for setting, tres in first}
+    factors = [float(each.get("limitfactor") or 0) for each in ordered]
+    inherited = _read_association_limits(associations, next((each for each in factors if each > 0), 1))
+    return UserLimits(
+        limits=(
+            *_read_partition_limits(partition, flags),
+            *first.values(),
+            *(each for each in inherited if (each.setting, each.tres) not in overridden),
+        ),
+        sources=frozenset({*qualities, *associations}),
+        usage_factor=float(job_qos.get("usagefactor") or 1),
+    )
+
+
+def parse_records(lines: Sequence[str]) -> list[dict[str, str]]:
+    """Return the records of ``scontrol --oneliner show assoc_mgr``, with names freed of their ids."""
+    records = [dict(re.findall(r"(\w+)=(\S*)", line.partition(" Account Limits")[0])) for line in lines]
+    for record in records:
+        for key in record.keys() & {"UserName", "ParentAccount", "QOS"}:
+            record[key] = record[key].partition("(")[0]
+    return records
+
+
+def find_associations(
+    rows: Sequence[Record], records: Sequence[Record], partition: str, account: str
+) -> dict[str, Record]:
+    """Return the association that a job gets and then its parents, by their names for messages.
+
+    Args:
+        rows: the user's associations from sacctmgr, which alone has their default QOS.
+        records: those of ``parse_records``, which alone have the usage and the default account.
+        partition: of the job.
+        account: of the job; empty for the user's default.
+    """
+    own: dict[tuple[str, str], Record] = {
+        (row["account"], row["partition"]): {**row, "maxsubmitpu": row["maxsubmit"]} for row in rows
+    }
+    parents: dict[str, Record] = {}
+    for record in (each for each in records if "DefAssoc" in each):
+        key = (record["Account"], record["Partition"])
+        if record["UserName"]:
+            own[key] = {**own.get(key, {}), **record}
+        else:
+            parents[record["Account"]] = record
+    defaults = {name for (name, _), each in own.items() if each.get("DefAssoc") != "No"}
+    account = account.lower()
+    if not account and len(defaults) == 1:
+        account = defaults.pop()
+    chain: dict[str, Record] = {}
+    if (account, partition) in own:
+        chain[f"your association with account {account} in partition {partition}"] = own[account, partition]
+    elif (account, "") in own:
+        chain[f"your association with account {account}"] = own[account, ""]
+    while chain and account in parents:
+        chain[f"account {account}"] = parents[account]
+        account = parents.pop(account)["ParentAccount"]
+    return chain
