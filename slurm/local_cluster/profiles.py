@@ -1,4 +1,4 @@
-"""Rules of real sites for the local cluster. Those of the centres go with the site files of the same names."""
+"""Rules of real sites for the local cluster. A centre's go with the site file of the same name."""
 
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple

@@ -1,4 +1,4 @@
-"""A block at which workers wait to be killed. The site's variable turns it on, so identities do not change."""
+"""A block at which workers wait to be killed. The site's variable turns it on, so identities stay."""
 
 import json
 import os
