@@ -55,7 +55,7 @@ __all__ = [
     "WorldError",
 ]
 
-ErrorTag = Literal["", "no_answer", "no_such_revision", "offline", "out_of_range"]
+ErrorTag = Literal["", "may_pass", "no_answer", "no_such_revision", "offline", "out_of_range"]
 """Cases that a caller handles apart from other errors of their class. No code reads a message for this."""
 
 

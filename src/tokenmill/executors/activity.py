@@ -12,6 +12,7 @@ from tokenmill import storage
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.submissions import QueueAnswer, QueuedJob, is_open, warn_once
+from tokenmill.executors.waiting.reasons import find_wait_cause
 
 __all__ = ["Activity", "activity_of", "resume_hint", "running_seconds", "unseen_launches"]
 
@@ -54,7 +55,9 @@ def activity_of(folder: JobFolder, launch: str, queue: QueueAnswer | None) -> Ac
     if waiting := [job for job in jobs if not job.is_ending]:
         first = next((job for job in waiting if job.reason != "Dependency"), waiting[0])
         reason = first.reason if first.state == "PENDING" else first.state
-        return Activity("queued", f"queued at SLURM as {_ids(waiting)} ({reason}){last_words}")
+        cause = find_wait_cause(reason)
+        advice = f". {cause.advice}" if cause else ""
+        return Activity("queued", f"queued at SLURM as {_ids(waiting)} ({reason}){last_words}{advice}")
     if jobs:
         return Activity("ending", f"SLURM is ending {_ids(jobs)}{last_words}")
     return Activity("ended", last_words.removeprefix("; "))

@@ -32,6 +32,7 @@ from tokenmill.executors.nodes.blame import blame_own_node
 from tokenmill.executors.quota.folding import folds_early
 from tokenmill.executors.quota.layout import PER_GROUP
 from tokenmill.executors.stop import Stop
+from tokenmill.executors.waiting.losses import report_silent_holder
 
 __all__ = [
     "MANY_TASKS",
@@ -297,10 +298,14 @@ class _ArrayTask:
             if choice is not None:
                 self._take_over(plan[choice.shard], choice)
                 pause = MIN_PAUSE_SECONDS
-            elif not self._link.stand_by(pause):
+            elif not self._pause(observer, pause):
                 return
             else:
                 pause = min(1.5 * pause, MAX_PAUSE_SECONDS, max(MIN_PAUSE_SECONDS, self._mean_seconds() / 2))
+
+    def _pause(self, observer: Observer, seconds: float) -> bool:
+        with observer.pausing(seconds):
+            return self._link.stand_by(seconds)
 
     def _rescue(self, observer: Observer, unfinished: set[int]) -> bool:
         """Take over the shard of a dead task, if a sample holds one; False if not.
@@ -352,6 +357,8 @@ class _ArrayTask:
         if self._folder.lease(self._place.launch, shard.index, holder, held.generation + 1):
             why = "its task fell silent" if held.is_silent else f"a straggler, {held.seconds:.1f} s"
             _log.info("shard %d is taken over: %s", shard.index, why)
+            if held.is_silent and self._place.on_slurm:
+                report_silent_holder(self._folder, self._place.launch, shard.index, held.generation)
             self._attempted_near(shard).add(shard.index)
             if self._try(shard, num_alive=0 if held.is_silent else 1) == "error":
                 self._retryable([shard])

@@ -8,7 +8,7 @@ r"""Failure classes and the retry policy: pure functions of attempt records.
     hang        a gang showed no progress                    as error
     oom         the task ran out of memory                   more memory, up to max_memory_bytes
     timeout     a whole time limit was too short             more time, up to max_time_seconds
-    cut         the limit came while it did later shards     tried again
+    cut         the limit came early, or on a later shard    tried again
     document    a document is suspected                      tried again, see ``documents.faults``
     node        the node failed                              \
     preempted   another job took its place                    |  tried again, at most max_lost times;
@@ -95,7 +95,7 @@ _BAD_SHARDS = 3
 """Different shards that fail on one node before it is avoided."""
 NOT_THE_NODE = ("mistake", "cancelled", "preempted", "network", "timeout", "cut", "oom")
 """Classes that would have been the same on any node."""
-_NO_BAD_HOST = ("mistake", "cancelled", "document")
+_NO_BAD_HOST = ("mistake", "cancelled", "document", "cut", "preempted")
 _OUTAGE_ERRORS = (errno.EIO, errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN, errno.ESHUTDOWN)
 """Errors of NFS, Lustre and FUSE clients whose server is away, or has evicted them."""
 _FAULTY_GPU = re.compile(r"uncorrectable (ECC|NVLink) error|fallen off the bus")

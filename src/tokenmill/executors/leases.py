@@ -274,6 +274,14 @@ class Observer:
             return False
         return now - since > self.lease_seconds
 
+    @contextlib.contextmanager
+    def pausing(self, seconds: float) -> Iterator[None]:
+        """Forget all silence if a pause takes far too long: the others may have been suspended as well."""
+        began = self.clock()
+        yield
+        if self.clock() - began > seconds + self.lease_seconds / 2:
+            self._seen.clear()
+
     def abandoned(self, shards: Set[int]) -> list[HeldShard]:
         """Those of some shards whose holder's last heartbeat is too old by the store's clock; never waits."""
         abandoned = []
@@ -335,6 +343,10 @@ class LaunchMonitor:
         self.clock = clock
         self._observers: dict[str, Observer] = {}
         self._last_poll: dict[str, float] = {}
+
+    def reset(self, launch: str) -> None:
+        """Forget the silence of a launch's tasks, which the scheduler has suspended."""
+        self._observers.pop(launch, None)
 
     def is_alive(
         self,

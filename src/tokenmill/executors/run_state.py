@@ -32,6 +32,7 @@ from tokenmill.executors.submissions import (
     submission_of,
     submissions_of,
 )
+from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.object_store.names import RUN_JSON
 from tokenmill.telemetry import Number
 from tokenmill.values import unknown
@@ -306,6 +307,8 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueAnswer | Non
         )
     elif activity.kind == "running" and folder.job.layout == "gang":
         state, message = "running", message or "its nodes are allocated, and its ranks are starting"
+    elif activity.kind != "queued" and (refusal := _read_refusal(folder)):
+        message = refusal
     elif launch:
         message = message or _submission_message(folder, launch)
     return JobStatus(
@@ -325,6 +328,12 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueAnswer | Non
     )
 
 
+def _read_refusal(folder: JobFolder) -> str:
+    if not storage.is_local(folder.url):  # a request to an object store at every poll would cost money
+        return ""
+    return WaitEpisode(folder.run_url, str(folder.record["job"]["name"])).read_refusal()
+
+
 def _cancelled_state(activity: Activity) -> tuple[State, str]:
     """State and message of a job that a user has cancelled; it runs until its tasks have stopped."""
     if activity.kind == "running":
@@ -336,7 +345,7 @@ def _cancelled_state(activity: Activity) -> tuple[State, str]:
 
 def _stopped_message(folder: JobFolder, launch: str, reason: str) -> str:
     message = f"nothing runs or is queued; {resume_hint(folder)}"
-    if reason:
+    if reason := _read_refusal(folder) or WaitEpisode(folder.run_url).read_refusal() or reason:
         return f"{message}; {reason}"
     if tail := folder.output_tail(launch):
         return f"{message}; the last output of its tasks: {tail}"

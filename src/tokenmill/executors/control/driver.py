@@ -60,6 +60,7 @@ from tokenmill.executors.leases import LaunchMonitor
 from tokenmill.executors.planning.forecast import Forecast, JobSize
 from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.executors.run_state import JobStatus, excused_jobs, job_status
+from tokenmill.executors.waiting.losses import report_loss
 from tokenmill.object_store.retries import Backoff
 
 __all__ = ["Driver", "run_recipe"]
@@ -116,7 +117,11 @@ def run_recipe(
         complete = refresh_latest(run_url)
         failed_before = [] if relay else [name for name, node in nodes.items() if node.folder.quarantined()]
         driver = Driver(nodes, executor, lock)
-        poll_until_done(driver, run_url, on_change, (lambda: driver.is_queued) if detach else relay)
+
+        def should_leave() -> bool:  # a gate whose jobs are refused has a time limit too
+            return (detach and driver.is_queued) or (relay is not None and relay())
+
+        poll_until_done(driver, run_url, on_change, should_leave)
         for name in nodes.keys() - complete:  # attempts that have just ended may have left files
             show_latest(nodes[name].folder.url)
     excused = excused_jobs(run_url)
@@ -292,12 +297,17 @@ class Driver:
         """False if all heartbeats of a launch have expired and no task is still pending."""
         if launch.token in progress.presumed_dead:
             return False
+        if self._obstacles.is_suspended(launch):
+            self._monitor.reset(launch.token)
+            return True
         folder, lease_seconds = launch.folder, launch.asked.lease_seconds
         left = functools.partial(self.executor.tasks_left, launch)
         if self._monitor.is_alive(folder, launch.token, launch.num_tasks, lease_seconds, left):
             return True
         _log.warning("no task of launch %s sends heartbeats: its shards are given to another", launch.token)
         progress.presumed_dead.add(launch.token)
+        if self._scheduler:
+            report_loss(folder, launch.token, "lost")
         self.executor.cancel([launch])
         return False
 
@@ -386,6 +396,7 @@ class Driver:
         except SubmissionError as error:
             return self._obstacles.tolerates(progress, launch, error)
         check_recorded(launch, self.executor)
+        self._obstacles.note_submission(launch)
         self.launch_seconds += time.monotonic() - began
         live.add(launch.token)
         progress.launches.append(launch)

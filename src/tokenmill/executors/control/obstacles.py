@@ -1,11 +1,20 @@
-"""The driver's answer to a scheduler that refuses a job or keeps it waiting."""
+"""The driver's answer to a scheduler that refuses a job or keeps it waiting.
+
+What may pass is waited for, and what a person should know of is an alert: see ``waiting.episodes``.
+"""
 
 import logging
+import math
+from collections import Counter
 from collections.abc import Callable
 
 from tokenmill.errors import QueueFullError, SubmissionError
+from tokenmill.executors.backends.capabilities import HasSite, KeepsQueueView
 from tokenmill.executors.control.job_progress import JobProgress
-from tokenmill.executors.launch import Executor, Launch, Scheduler
+from tokenmill.executors.launch import Executor, Launch, Obstacle, Scheduler
+from tokenmill.executors.submissions import QueuedJob
+from tokenmill.executors.waiting.episodes import WaitEpisode, refusal_pause_seconds
+from tokenmill.executors.waiting.reasons import SUSPENDED_STATES, find_wait_cause, find_wait_reason
 
 __all__: list[str] = []
 
@@ -17,28 +26,59 @@ _log = logging.getLogger("tokenmill.driver")
 
 
 class ObstacleWatch:
-    """Decides whether a job waits, is submitted again or is given up."""
+    """Decides whether a job waits, is submitted again or is given up; ``clock`` is monotonic."""
 
     def __init__(self, executor: Executor, clock: Callable[[], float]) -> None:
-        self.executor = executor
+        self._executor = executor
         self._scheduler = executor if isinstance(executor, Scheduler) else None
+        self._viewer = executor if isinstance(executor, KeepsQueueView) else None
+        self._long_wait_seconds = (
+            executor.site.long_wait_seconds if isinstance(executor, HasSite) else math.inf
+        )
         self._clock = clock
+        self._num_refusals: Counter[str] = Counter()
+        self._eligible: set[str] = set()
+        """Launches that have waited only for their turn, so that their partition once allowed them."""
+
+    def is_suspended(self, launch: Launch) -> bool:
+        """Return whether the last poll has shown a suspended task of a launch."""
+        return any(job.state in SUSPENDED_STATES for job in self._jobs(launch))
 
     def check(self, progress: JobProgress, launch: Launch) -> None:
-        """Cancel a launch that the scheduler holds or can never start; warn if the user has to act."""
-        obstacle = self._scheduler.obstacle(launch) if self._scheduler else None
+        """Report why a launch waits; cancel it if the scheduler holds it or can never start it."""
+        if self._scheduler is None:
+            return
+        obstacle = self._scheduler.obstacle(launch)
         before, count = progress.obstacles.get(launch.token, (None, 0))
         count = count + 1 if obstacle == before else 1
         progress.obstacles[launch.token] = obstacle, count
-        if obstacle is None or count != _OBSTACLE_POLLS:
+        if count < _OBSTACLE_POLLS:
             return
+        if obstacle is None:
+            self._check_wait(launch)
+        elif count == _OBSTACLE_POLLS:
+            self._act(progress, launch, obstacle)
+
+    def _check_wait(self, launch: Launch) -> None:
+        reason = find_wait_reason(self._jobs(launch))
+        if reason in ("Priority", "Resources"):
+            self._eligible.add(launch.token)
+        if not reason:
+            _episode(launch).end()
+        elif not find_wait_cause(reason):  # the executor decides what is an obstacle
+            _episode(launch).note_wait(reason, self._long_wait_seconds)
+
+    def _act(self, progress: JobProgress, launch: Launch, obstacle: Obstacle) -> None:
         name, asked = launch.folder.job.name, launch.asked
-        if obstacle.action == "wait":
+        has_changed = launch.token in self._eligible and obstacle.reason.startswith("Partition")
+        if obstacle.action == "wait" or has_changed:
             _log.warning("job %s waits, perhaps until you or an administrator act: %s", name, obstacle.reason)
+            _episode(launch).note_obstacle(obstacle.reason)
             return
-        self.executor.cancel([launch])
+        self._executor.cancel([launch])
         if obstacle.action == "relaunch":
             _log.warning("job %s is held (%s), and is submitted again", name, obstacle.reason)
+            _episode(launch).note_obstacle(obstacle.reason)
             return
         error = SubmissionError(
             "the job can never start",
@@ -47,18 +87,49 @@ class ObstacleWatch:
             got=obstacle.reason,
             fix=f"ask for less: --set jobs.{name}.resources.KEY=VALUE; or name another partition in the site",
         )
-        _refuse(name, progress, error)
+        self._give_up(progress, launch, error)
+
+    def note_submission(self, launch: Launch) -> None:
+        """End the refusals of a job whose launch the scheduler has taken."""
+        del self._num_refusals[launch.folder.job.name]
+        if self._scheduler:
+            _episode(launch).end()
 
     def tolerates(self, progress: JobProgress, launch: Launch, error: SubmissionError) -> bool:
         """Return whether a refused launch is tried again; if not, its job is given up."""
+        name = launch.folder.job.name
+        poll_seconds = self._executor.poll_seconds
         if isinstance(error, QueueFullError):
-            progress.not_before = self._clock() + _FULL_QUEUE_POLLS * self.executor.poll_seconds
+            if error.tag == "may_pass" and not launch.after:  # a child could not start yet anyway
+                _episode(launch).tolerates(error)
+            progress.not_before = self._clock() + _FULL_QUEUE_POLLS * poll_seconds
             return True
-        _refuse(launch.folder.job.name, progress, error)
-        return False
+        if error.tag == "no_answer" and launch.token in launch.folder.launch_order():
+            progress.launches.append(launch)  # it may be queued; the next answer of the scheduler decides
+            progress.excused.add(launch.token)
+        may_pass = error.tag == "may_pass" or (error.tag == "no_answer" and bool(progress.launches))
+        if not (may_pass and _episode(launch).tolerates(error)):
+            self._give_up(progress, launch, error)
+            return False
+        self._num_refusals[name] += 1
+        if self._num_refusals[name] == 1:
+            _log.warning("job %s is refused for now, and is tried again: %s", name, error.got or error.what)
+        progress.not_before = self._clock() + refusal_pause_seconds(self._num_refusals[name], poll_seconds)
+        return True
+
+    def _give_up(self, progress: JobProgress, launch: Launch, error: SubmissionError) -> None:
+        """Give up one job and its children; the others continue."""
+        progress.lost = True
+        progress.refusal = error
+        _log.warning("job %s: %s: %s", launch.folder.job.name, error.what, error.got)
+        if self._scheduler:
+            _episode(launch).give_up(error)
+
+    def _jobs(self, launch: Launch) -> list[QueuedJob]:
+        if self._viewer is None:
+            return []
+        return self._viewer.last_queue.jobs(launch.token) or []
 
 
-def _refuse(name: str, progress: JobProgress, error: SubmissionError) -> None:
-    """Give up one job and its children; the others continue."""
-    progress.lost, progress.refusal = True, error
-    _log.warning("job %s: %s: %s", name, error.what, error.got)
+def _episode(launch: Launch) -> WaitEpisode:
+    return WaitEpisode(launch.folder.run_url, launch.folder.job.name)

@@ -28,6 +28,7 @@ from tokenmill.executors.nodes.exclusions import (
 )
 from tokenmill.executors.nodes.suspects import StepEnd
 from tokenmill.executors.run_state import job_status, missing_log_hint
+from tokenmill.executors.waiting.losses import report_loss
 
 __all__ = ["is_classified"]
 
@@ -67,16 +68,21 @@ def classify_losses(
     """
     counts: dict[str, int] = {}
     failed: set[int] = set()
+    places: set[tuple[str, str]] = set()
     of_launch = read_records(folder.recent_attempts(launch), folder.launch_number)
     for record in of_launch:
         if record.outcome == "running":
             kind = mark_lost(folder, record.stored, ends.get(str(record.stored.get("scheduler_id")), ""))
             counts[kind] = counts.get(kind, 0) + 1
+            places.add((kind, record.host))
         elif record.outcome == "lost" and "packing" in folder.intent(launch):
             counts[record.kind] = counts.get(record.kind, 0) + 1
         # A gang's supervisor or a pool of workers may have classified attempts already.
         if record.outcome in ("running", "error", "lost"):
             failed.add(record.shard)
+    if folder.job.layout == "array" and is_queued(folder, launch):
+        for kind, host in sorted(places):
+            report_loss(folder, launch, kind, host)
     if failed - folder.done():
         _blame_nodes(folder, launch, of_launch)
     if folder.job.layout == "gang" and is_queued(folder, launch):

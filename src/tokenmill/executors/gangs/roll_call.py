@@ -17,6 +17,7 @@ from tokenmill import storage
 from tokenmill.errors import GangError, StartError, WorldError
 from tokenmill.executors.frozen.versions import installation_id, read_code_digest
 from tokenmill.executors.job import Task, TaskStopped
+from tokenmill.executors.waiting.clock import AwakeTimeout
 
 __all__ = ["START_SECONDS", "call_roll", "check_size", "stop_check"]
 
@@ -128,7 +129,8 @@ def _gather(
 ) -> dict[int, tuple[dict[str, Any], float]]:
     """Rank -> its message, and the time at which this rank saw it."""
     arrived: dict[int, tuple[dict[str, Any], float]] = {}
-    deadline, pause = time.monotonic() + timeout_seconds, 0.005
+    timeout = AwakeTimeout(timeout_seconds)
+    pause = 0.005
     while True:
         names = storage.list_names(task.exchange_url)
         for rank in set(range(task.world_size)) - set(arrived):
@@ -137,7 +139,7 @@ def _gather(
         missing = sorted(set(range(task.world_size)) - set(arrived))
         if not missing:
             return arrived
-        if time.monotonic() > deadline:
+        if timeout.is_over():
             task.findings[TIMEOUT_KEY] = True
             raise GangError(
                 "ranks did not come to the roll call",
@@ -151,9 +153,10 @@ def _gather(
 
 
 def _wait_for_roster(task: Task, timeout_seconds: float) -> dict[str, Any]:
-    deadline, pause = time.monotonic() + timeout_seconds, 0.005
+    timeout = AwakeTimeout(timeout_seconds)
+    pause = 0.005
     while (roster := task.published(_ROSTER)) is None:
-        if time.monotonic() > deadline:
+        if timeout.is_over():
             task.findings[TIMEOUT_KEY] = True
             raise GangError(
                 "rank 0 did not answer the roll call",

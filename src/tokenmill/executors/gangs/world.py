@@ -24,6 +24,7 @@ if TYPE_CHECKING:  # every worker imports this module, and hardly any has arrays
 
 from tokenmill import storage
 from tokenmill.errors import GangError
+from tokenmill.executors.waiting.clock import AwakeTimeout
 
 __all__ = ["Bytes", "FileWorld", "Scalar", "TaskWorld", "timeout_error"]
 
@@ -139,12 +140,13 @@ class FileWorld(TaskWorld):
         return storage.join(self.url, f"round-{number}", f"{rank}.bin")
 
     def _wait(self) -> None:
-        deadline, pause = time.monotonic() + self.timeout_seconds, 0.001
+        timeout = AwakeTimeout(self.timeout_seconds)
+        pause = 0.001
         missing = set(range(self.world_size)) - {self.rank}
         while missing:
             names = storage.list_names(storage.join(self.url, f"round-{self._round}"))
             missing -= {int(name.partition(".")[0]) for name in names}
-            if missing and time.monotonic() > deadline:
+            if missing and timeout.is_over():
                 raise timeout_error(self, f"round {self._round} in {self.url}", sorted(missing))
             if missing:
                 self.check()

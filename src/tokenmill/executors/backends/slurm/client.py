@@ -17,7 +17,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
 from tokenmill.errors import QueueFullError, SubmissionError
+from tokenmill.executors.backends.slurm.obstacles.history import was_taken
 from tokenmill.executors.submissions import warn_once
+from tokenmill.executors.waiting.reasons import FULL_QUEUE, find_wait_cause
 from tokenmill.executors.worker import environment, variables
 
 __all__ = ["cancel_jobs", "check_programs", "run_client", "submit"]
@@ -35,11 +37,14 @@ _TIMEOUT_CODES = (-9, 124, 137)
 _MAX_SUBMISSIONS = 5
 _NO_ANSWER = re.compile(
     r"timed out|Unable to contact|Connection refused|Zero Bytes|Transport endpoint|Communication connection"
-    r"|temporarily|Slurm backup controller|Resource temporarily unavailable",
+    r"|temporarily|Slurm backup controller|Unexpected message received|Message (send|receive) failure",
     re.IGNORECASE,
 )
 """Errors after which the job may exist."""
-_QUEUE_FULL = re.compile(r"(QOS|Assoc)?(Max|Grp)SubmitJob\w+")
+_CLUSTER_FULL = re.compile(r"job queue full|temporarily unable to accept job")
+"""Messages with which sbatch sleeps and retries for two minutes while the cluster has too many jobs."""
+MAX_JOB_COUNT = "MaxJobCount"
+"""The limit on the jobs of all users together, in slurm.conf(5)."""
 _OPTIONS = ("SBATCH_", "SQUEUE_", "SCANCEL_", "SACCT_", "SINFO_", "SCONTROL_", "SLURM_")
 """Prefixes of variables that act as client options; those of sbatch even override a script's."""
 _CONNECTION = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT", "SLURM_CLUSTERS")
@@ -59,7 +64,8 @@ def submit(name: str, path: str, job: str, on_silence: Callable[[float], None] =
 
     Raises:
         QueueFullError: a limit on queued jobs is reached.
-        SubmissionError: SLURM refused, or does not answer.
+        SubmissionError: SLURM refused, with the tag ``may_pass`` if another try is worthwhile; or it does
+            not answer, with the tag ``no_answer``, and the job may exist.
     """
     last: SubmissionError | None = None
     for _ in range(_MAX_SUBMISSIONS):
@@ -67,12 +73,12 @@ def submit(name: str, path: str, job: str, on_silence: Callable[[float], None] =
             return _parse_job_id(_sbatch(path))
         except SubmissionError as error:
             last = error
-        if limit := _QUEUE_FULL.search(last.got):
-            raise QueueFullError(
-                "SLURM takes no more jobs for now", where=f"job {job}", got=limit[0]
-            ) from last
+        if limit := re.search(FULL_QUEUE.pattern, last.got):
+            raise _queue_full_error(job, limit[0]) from last
         if job_id := _find_job(name, on_silence):
             return job_id
+        if _CLUSTER_FULL.search(last.got):
+            raise _queue_full_error(job, MAX_JOB_COUNT) from last
         if last.tag != "no_answer" and not _NO_ANSWER.search(last.got):
             break
         _log.warning("job %s: sbatch had no answer and the queue does not know %s: again", job, name)
@@ -81,7 +87,22 @@ def submit(name: str, path: str, job: str, on_silence: Callable[[float], None] =
         where=f"job {job}, {path}",
         got=f"{last.what}: {last.got}".rstrip(": ") if last else "",
         fix="fix the site's values or the job's resources, then run again",
+        tag="may_pass" if last and _may_pass(last, Path(path)) else "",
     ) from last
+
+
+def _queue_full_error(job: str, limit: str) -> QueueFullError:
+    return QueueFullError("SLURM takes no more jobs for now", where=f"job {job}", got=limit, tag="may_pass")
+
+
+def _may_pass(error: SubmissionError, script: Path) -> bool:
+    """Whether an error of sbatch is due to the state of the cluster, and not to the request."""
+    if "dependency" in error.got.lower():  # a job that SLURM has forgotten does not come back
+        return False
+    cause = find_wait_cause(error.got)
+    if (cause and cause.passes) or _NO_ANSWER.search(error.got):
+        return True
+    return was_taken(script)
 
 
 def _sbatch(path: str) -> str:
@@ -110,12 +131,12 @@ def _run_sbatch(arguments: Sequence[str], env: dict[str, str]) -> str:
             return str(CommandFunction(command, verbose=False, env=env)())
     except RuntimeError as error:
         code = getattr(error.__cause__, "returncode", None)
+        got = " ".join(str(error).split())
         if code in _TIMEOUT_CODES:
             raise SubmissionError(
-                f"sbatch did not answer in {COMMAND_SECONDS:.0f} s", tag="no_answer"
+                f"sbatch did not answer in {COMMAND_SECONDS:.0f} s", got=got, tag="no_answer"
             ) from error
-        got = " ".join(str(error).split()) or f"exit code {code}"
-        raise SubmissionError("sbatch failed", got=got) from error
+        raise SubmissionError("sbatch failed", got=got or f"exit code {code}") from error
 
 
 def _for_sbatch(shell: Mapping[str, str], script: str, named: Collection[str] = ()) -> dict[str, str]:
@@ -201,12 +222,13 @@ def run_client(
             f"{command[0]} is not on PATH", fix="log in to the cluster, or use --executor processes"
         ) from error
     except subprocess.TimeoutExpired as error:
-        raise SubmissionError(f"{command[0]} did not answer in {seconds:.0f} s") from error
+        raise SubmissionError(f"{command[0]} did not answer in {seconds:.0f} s", tag="no_answer") from error
     if done.returncode:
         raise SubmissionError(
             f"{command[0]} failed",
             got=" ".join(done.stderr.split()) or f"exit code {done.returncode}",
             fix="see with sinfo whether the cluster answers; for a local one, source its env.sh first",
+            tag="no_answer" if _NO_ANSWER.search(done.stderr) else "",
         )
     return done.stdout
 

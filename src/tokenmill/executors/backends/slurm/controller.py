@@ -5,7 +5,6 @@ import hashlib
 import os
 import shlex
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
@@ -13,8 +12,9 @@ from typing import Any, Protocol
 from tokenmill import storage
 from tokenmill.child_python import python_command
 from tokenmill.environment import variable
-from tokenmill.errors import ConfigError, QueueFullError, SubmissionError, TokenmillError
+from tokenmill.errors import ConfigError, SubmissionError, TokenmillError
 from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit
+from tokenmill.executors.backends.slurm.obstacles.patience import submit_patiently
 from tokenmill.executors.backends.slurm.script import (
     NAME_PREFIX,
     Flags,
@@ -34,6 +34,7 @@ from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.run_state import excused_jobs, folders_of
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.submissions import warn_once
+from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.object_store.sharing import user_name
 
 __all__ = ["cancel_controllers", "hand_over", "leave_gate", "with_standby"]
@@ -130,12 +131,7 @@ def start_controller(run_url: str, kind: str, executor: _Submitter, after: Seque
         SubmissionError: SLURM refused.
     """
     controller = _new_controller(run_url, kind, executor)
-    while True:
-        try:
-            return _submit(controller, executor, after)
-        except QueueFullError as error:
-            warn_once(f"the controller waits for room in the queue: {error.got}")
-            time.sleep(executor.poll_seconds)
+    return submit_patiently(lambda: _submit(controller, executor, after), run_url, executor.poll_seconds)
 
 
 def _new_controller(run_url: str, kind: str, executor: _Submitter) -> Controller:
@@ -226,6 +222,8 @@ def _report_replacement(run_url: str, job_id: str) -> None:
     """Raise an alert if this controller is a standby or was requeued, since its predecessor has then died."""
     name = variable("SLURM_JOB_NAME")
     restart = variable("SLURM_RESTART_COUNT") or "0"
+    if restart != "0" and WaitEpisode(run_url).read_refusal():  # it has requeued itself
+        return
     if restart != "0" or any(each["name"] == name and each.get("is_standby") for each in _intents(run_url)):
         text = f"the run's controller was killed or lost its node; SLURM job {job_id} has taken over"
         record_event(run_url, Event(kind="restart", text=text, key=f"controller {job_id} {restart}"))
@@ -248,7 +246,11 @@ def leave_gate(run_url: str, executor: _Submitter) -> str:
         return ""
     try:
         if not _has_pending_gate(run_url):
-            _submit(_new_controller(run_url, "gate", executor), executor, after)
+            gate = _new_controller(run_url, "gate", executor)
+            # Room may come only when the run's own jobs end, and the user waits for this command.
+            submit_patiently(
+                lambda: _submit(gate, executor, after), run_url, executor.poll_seconds, waits_for_room=False
+            )
     except SubmissionError as error:
         return (
             "warning: this run will NOT continue after a failure or its last time limit, since SLURM "

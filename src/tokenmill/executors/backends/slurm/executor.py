@@ -18,10 +18,11 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.activity import unseen_launches
 from tokenmill.executors.backends.slurm import controller, limits, queries
-from tokenmill.executors.backends.slurm.client import cancel_jobs, check_programs, submit
+from tokenmill.executors.backends.slurm.client import MAX_JOB_COUNT, cancel_jobs, check_programs, submit
 from tokenmill.executors.backends.slurm.container_faults import check_last_start, image_error
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.mounts import host_view
+from tokenmill.executors.backends.slurm.obstacles.history import was_started
 from tokenmill.executors.backends.slurm.queue_access import SlurmQueue
 from tokenmill.executors.backends.slurm.queue_view import QueueView
 from tokenmill.executors.backends.slurm.queued import controller_nodes, nodes_of_partitions, update_exclusions
@@ -111,7 +112,8 @@ class SlurmExecutor(SlurmQueue):
     def obstacle(self, launch: Launch) -> Obstacle | None:
         """As ``Scheduler.obstacle``."""
         jobs = self.last_queue.jobs(launch.token) or []
-        return obstacle_of([(job.state, job.reason, job.partition) for job in jobs])
+        rows = [(job.state, job.reason, job.partition) for job in jobs]
+        return obstacle_of(rows, lambda: was_started(storage.local_path(launch.url)))
 
     def hand_over(self, run_url: str, kind: str) -> str:
         """As ``RunsControllers.hand_over``."""
@@ -269,12 +271,13 @@ class SlurmExecutor(SlurmQueue):
         for chunk in chunks:
             try:
                 job_id = self._submit(launch, chunk, job_id if chunk.segment else "")
-            except QueueFullError:
-                if job_id and not launch.after:
-                    return
-                self._withdraw(launch)
-                raise
             except SubmissionError as error:
+                may_pass = error.tag == "may_pass" or isinstance(error, QueueFullError)
+                if may_pass and job_id and not launch.after:
+                    return
+                if may_pass:
+                    self._withdraw(launch, error)
+                    raise
                 self.cancel([launch])
                 if launch.after and "dependency" in error.got.lower():
                     # a dependency ended or was purged since the last poll; the next poll decides
@@ -282,9 +285,10 @@ class SlurmExecutor(SlurmQueue):
                     return
                 raise
 
-    def _withdraw(self, launch: Launch) -> None:
-        """Take back a launch for which the queue has no room, so that it does not count as a failed one."""
-        self._deferred.add(launch.folder.url)
+    def _withdraw(self, launch: Launch, error: SubmissionError) -> None:
+        """Take back a launch that is refused for now, so that it does not count as a failed one."""
+        if isinstance(error, QueueFullError):
+            self._deferred.add(launch.folder.url)
         if self.job_ids(launch):
             self.cancel([launch])
         else:
@@ -301,7 +305,10 @@ class SlurmExecutor(SlurmQueue):
             warn_once(f"job {job.name} gets fewer tasks, or waits for room in the queue: {error.got}")
             if job.layout == "gang" or chunk.num_tasks == 1 or launch.after:
                 raise
-            return self._submit(launch, replace(chunk, num_tasks=chunk.num_tasks // 2), previous)
+            divisor = 16 if error.got == MAX_JOB_COUNT else 2  # each of those refusals takes a minute
+            return self._submit(
+                launch, replace(chunk, num_tasks=max(1, chunk.num_tasks // divisor)), previous
+            )
         receipt = {"job_id": job_id, "num_tasks": chunk.num_tasks, "name": name}
         storage.write_atomic(
             storage.join(launch.url, f"receipt{chunk.number}.json"), storage.dump_json(receipt)

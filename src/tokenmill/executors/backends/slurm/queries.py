@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from tokenmill import storage
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import run_client
+from tokenmill.executors.backends.slurm.obstacles.history import read_request
 from tokenmill.executors.backends.slurm.queue_view import jobs_command
 from tokenmill.executors.backends.slurm.script import NAME_PREFIX, LaunchChunk, job_name, parts_of
 from tokenmill.executors.backends.slurm.states import ends_of, ran_out_of_memory
@@ -80,8 +81,29 @@ def query_ends(launch: Launch) -> dict[str, str]:
     except SubmissionError:
         answer = ""
     classes = ends_of(answer.splitlines(), launch.token)
+    if "timeout" in classes.values():
+        classes |= {task: "cut" for task in _query_early_ends(launch, ids) if classes.get(task) == "timeout"}
     if launch.folder.job.layout == "gang":
         for log in filter(ran_out_of_memory, storage.local_path(launch.url).glob("chunk*.[0-9]*.out")):
             leader = int(log.name.split(".")[1])
             classes |= {str(leader + part): "oom" for part in range(len(parts_of(launch.asked)))}
     return classes
+
+
+def _query_early_ends(launch: Launch, ids: Sequence[str]) -> set[str]:
+    """Return the tasks that ended before the time that they asked for.
+
+    SLURM also reports TIMEOUT when the account's hours are used up, or when it has shortened a job for a
+    maintenance. Neither shows that the job needs more time.
+    """
+    minutes = dict(read_request(storage.local_path(launch.url) / "chunk0.sbatch")).get("time", "")
+    if not minutes.isdigit():  # a flag of the site has replaced ours
+        return set()
+    command = ["sacct", "--noheader", "--parsable2", "--starttime=now-30days", "--allocations"]
+    command += ["--format=JobID,JobName%200,State,ExitCode,ElapsedRaw", f"--jobs={','.join(ids)}"]
+    try:
+        rows = [line.rpartition("|") for line in run_client(command).splitlines()]
+    except SubmissionError:
+        return set()
+    early = [line for line, _, seconds in rows if seconds.isdigit() and int(seconds) < 60 * int(minutes)]
+    return set(ends_of(early, launch.token))

@@ -1,37 +1,47 @@
 """Interpretation of job states from ``squeue`` and ``sacct``. See SLURM's page "Job Reason Codes"."""
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from tokenmill.executors.failures import state_class
 from tokenmill.executors.launch import Obstacle
+from tokenmill.executors.waiting.reasons import (
+    OVER_LIMIT,
+    PENDING_STATES,
+    REQUEUE_HOLD,
+    SUSPENDED_STATES,
+    find_wait_cause,
+)
 
 __all__ = ["reports_out_of_memory"]
 
-_NEVER = re.compile(
-    r"Partition(TimeLimit|Config)|MaxMemPerLimit|BadConstraints|InvalidQOS|(QOS|Account)NotAllowed"
-    r"|(QOS|Assoc)Max\w+Per(Job|Node)(Limit)?|QOSMin\w+|Job's (QOS|account) not permitted.*"
-)
-_REQUEUED = re.compile(r"JobHoldMaxRequeue|.*requeued.(in.)?held.*")
-_NEEDS_ACTION = re.compile(
-    r"JobHeld\w+|Partition(NodeLimit|Down|Inactive)|(QOS|Assoc)Grp\w*(?<!Run)Minutes\w*"
-)
-"""PartitionNodeLimit is also reported for nodes that are down for a while."""
 _OUT_OF_MEMORY = re.compile(rb"oom.kill event|task \d+: Out Of Memory|[Ee]xceeded (job |step )?memory limit")
 _LOG_BYTES = 1 << 20
 
 
-def obstacle_of(jobs: Sequence[Sequence[str]]) -> Obstacle | None:
-    """The obstacle of a launch of which nothing runs, given state, reason and partitions of its jobs."""
-    if any(state not in ("PENDING", "REQUEUE_HOLD", "SPECIAL_EXIT") for state, _, _ in jobs):
+def obstacle_of(
+    jobs: Sequence[Sequence[str]], was_started: Callable[[], bool] = lambda: False
+) -> Obstacle | None:
+    """The obstacle of a launch of which nothing runs.
+
+    Args:
+        jobs: state, reason and partitions of each of its jobs.
+        was_started: returns whether the same request has run before. A limit that it exceeds is then new,
+            and administrators often lower one only until a maintenance.
+    """
+    if any(state not in (*PENDING_STATES, *SUSPENDED_STATES) for state, _, _ in jobs):
         return None
+    if suspended := [state for state, _, _ in jobs if state in SUSPENDED_STATES]:
+        return Obstacle("wait", suspended[0])
     for _, reason, partitions in jobs:
-        if _REQUEUED.fullmatch(reason):
+        cause = find_wait_cause(reason)
+        if cause is REQUEUE_HOLD:
             return Obstacle("relaunch", reason)
-        if _NEVER.fullmatch(reason):  # of several partitions the reason is that of one
-            return Obstacle("wait" if "," in partitions else "fail", f"{reason} in partition {partitions}")
-        if _NEEDS_ACTION.fullmatch(reason):
+        if cause is OVER_LIMIT:
+            may_start = "," in partitions or was_started()  # of several partitions the reason is that of one
+            return Obstacle("wait" if may_start else "fail", f"{reason} in partition {partitions}")
+        if cause:
             return Obstacle("wait", reason)
     return None
 

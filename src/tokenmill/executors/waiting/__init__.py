@@ -1,0 +1,9 @@
+"""What keeps the jobs of a run from working, and the alerts about it.
+
+reasons    SLURM's reasons and refusals -> their cause, and what a person can do
+episodes   the present wait of each job in the run folder, and one alert for it
+losses     alerts for workers that were killed or lost their node
+clock      timeouts that do not run during a suspension
+"""
+
+__all__: list[str] = []

@@ -1,0 +1,130 @@
+"""One alert for each episode in which a job is refused or kept waiting.
+
+    <run>/alerts/waits/<job>.json   the present episode of a job; the file's age is its duration
+
+An episode outlives the process that saw it begin, so a driver, its successors and ``tokenmill alerts`` report
+it once between them.
+"""
+
+import math
+import shlex
+import time
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import InputError, SubmissionError
+from tokenmill.executors.events import Event, record_event
+from tokenmill.executors.waiting.reasons import SUSPENSION, find_wait_cause
+from tokenmill.object_store.retries import Backoff
+
+__all__: list[str] = []
+
+MAX_REFUSAL_SECONDS = 12 * 3600.0
+"""Patience with a refusal that is not known to pass; it covers a night without staff."""
+_MAX_PAUSE_SECONDS = 300.0
+_REPEAT_SECONDS = 3600
+"""Episodes of one job and cause within such a period share an alert: time slicing suspends every minute."""
+_LONG_WAIT_ADVICE = "`squeue --me --start` estimates its start; fewer nodes or less time often start sooner."
+
+
+def refusal_pause_seconds(num_refusals: int, poll_seconds: float) -> float:
+    """Return the pause after so many refusals in a row."""
+    backoff = Backoff(first_seconds=2 * poll_seconds, max_seconds=min(30 * poll_seconds, _MAX_PAUSE_SECONDS))
+    return backoff.pause_seconds(num_refusals)
+
+
+class WaitEpisode:
+    """The present wait of a job, or with an empty name that of the run's controllers."""
+
+    def __init__(self, run_url: str, job: str = "") -> None:
+        self._run_url = run_url
+        self._job = job
+        self._subject = f"job {job}" if job else "the run's controller"
+        self._url = storage.join(run_url, "alerts", "waits", f"{job or '@controller'}.json")
+
+    def read_refusal(self) -> str:
+        """Return the message about a refusal that no submission has followed; empty if there is none."""
+        note = self._read()
+        return str(note["text"]) if note.get("kind") in ("refused", "given_up") else ""
+
+    def is_suspended(self) -> bool:
+        """Return whether the job was suspended when its queue was last polled."""
+        return self._read().get("cause") == SUSPENSION.name
+
+    def end(self) -> None:
+        """Note that the job was submitted, or runs."""
+        if self._read():
+            storage.remove(self._url)
+
+    def note_wait(self, reason: str, long_wait_seconds: float = 0.0) -> None:
+        """Note why a job is in the queue. An obstacle is an alert at once, any other reason after a while."""
+        cause = find_wait_cause(reason)
+        name = cause.name if cause else "long_wait"
+        if self._is_on("queued", name):
+            return
+        if cause:
+            self._begin(
+                "queued", name, reason, f"SLURM keeps {self._subject} waiting ({reason}). {cause.advice}"
+            )
+            return
+        if not self._is_on("unreported", name):
+            self._write({"kind": "unreported", "cause": name})
+        if (seconds := self._seconds()) >= long_wait_seconds:
+            text = f"SLURM has kept {self._subject} waiting for {seconds / 3600:.1f} h ({reason})."
+            self._begin("queued", name, reason, f"{text} {_LONG_WAIT_ADVICE}")
+
+    def note_obstacle(self, reason: str) -> None:
+        """Note an obstacle that an executor reports, whose reason need not be one of SLURM's."""
+        if find_wait_cause(reason):
+            self.note_wait(reason)
+        elif not self._is_on("queued", "other"):
+            self._begin("queued", "other", reason, f"The scheduler keeps {self._subject} waiting ({reason}).")
+
+    def tolerates(self, error: SubmissionError) -> bool:
+        """Note a refusal that may pass; return whether the submission is worth another try."""
+        reason = error.got or error.what
+        cause = find_wait_cause(reason)
+        name = cause.name if cause else "other"
+        max_seconds = math.inf if cause and cause.passes else MAX_REFUSAL_SECONDS
+        if self._is_on("refused", name):
+            return self._seconds() < max_seconds
+        advice = cause.advice if cause else "If this lasts, ask the administrators."
+        until = "until SLURM takes it" if max_seconds == math.inf else f"for {max_seconds / 3600:g} h"
+        text = f"SLURM has refused {self._subject} ({reason}). {advice} A running driver tries again {until}."
+        self._begin("refused", name, reason, text)
+        return True
+
+    def give_up(self, error: SubmissionError) -> None:
+        """Note a refusal after which nothing tries again."""
+        reason = error.got or error.what
+        text = (
+            f"The scheduler will not run {self._subject} ({reason}). When that is fixed, type "
+            f"`tokenmill resume {shlex.quote(self._run_url)}`."
+        )
+        self._begin("given_up", "given_up", reason, text)
+
+    def _begin(self, kind: str, cause: str, reason: str, text: str) -> None:
+        key = f"{kind} {cause} {time.time() // _REPEAT_SECONDS:.0f}"
+        details = {"reason": reason, "cause": cause}
+        event = Event(kind="obstacle", text=text, job=self._job, key=key, details=details)
+        if record_event(self._run_url, event):  # else the next poll tries again
+            self._write({"kind": kind, "cause": cause, "text": text})
+
+    def _is_on(self, kind: str, cause: str) -> bool:
+        note = self._read()
+        return (note.get("kind"), note.get("cause")) == (kind, cause)
+
+    def _seconds(self) -> float:
+        return storage.age_seconds(self._url, self._run_url) or 0.0
+
+    def _read(self) -> dict[str, Any]:
+        if not self._run_url or not storage.exists(self._url):
+            return {}
+        try:
+            return dict(storage.read_json(self._url))
+        except InputError:  # the episode has just ended
+            return {}
+
+    def _write(self, note: dict[str, str]) -> None:
+        if self._run_url:  # a job folder may be outside of any run
+            storage.write_atomic(self._url, storage.dump_json(note))

@@ -1,0 +1,60 @@
+"""Alerts for the workers of an array that were killed or lost their node.
+
+    <run>/alerts/losses/<job>-<day>-<n>   the loss that has taken one of the day's alerts
+
+Thousands of workers may die at once, and as many may notice it, so they compete for a few numbered files.
+"""
+
+import contextlib
+import time
+
+from tokenmill import storage
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.events import Event, record_event
+from tokenmill.executors.ledger import JobFolder
+
+__all__: list[str] = []
+
+MAX_DAILY_ALERTS = 5
+_WORDS = {
+    "node": "has lost its node",
+    "killed": "was killed",
+    "oom": "has run out of memory",
+    "lost": "has died or sends no heartbeats",
+}
+"""By failure class; the others are ends that the scheduler or a person has intended."""
+
+
+def report_loss(folder: JobFolder, launch: str, kind: str, host: str = "") -> None:
+    """Raise an alert for a lost worker, once for a launch and host; ``kind`` is its failure class."""
+    if kind not in _WORDS or not folder.run_url:
+        return
+    job = folder.job.name
+    key = f"{launch} {host} {kind == 'node'}"
+    where = f" on {host}" if host else ""
+    text = (
+        f"A worker of job {job}{where} {_WORDS[kind]}; its shard is tried again while it has attempts left."
+    )
+    details = {"launch": launch, "host": host, "class": kind}
+    day = time.strftime("%Y%m%d", time.gmtime())
+    with contextlib.suppress(OSError, TokenmillError):  # an alert must not end the work that it reports
+        for number in range(1, MAX_DAILY_ALERTS + 1):
+            url = storage.join(folder.run_url, "alerts", "losses", f"{job}-{day}-{number}")
+            if not storage.exists(url):
+                storage.publish_once(url, key.encode(), durable=False)
+            if storage.read_bytes(url) != key.encode():
+                continue
+            if number == MAX_DAILY_ALERTS:
+                text += " Further losses of this job raise no alert today."
+            record_event(
+                folder.run_url, Event(kind="worker_lost", text=text, job=job, key=key, details=details)
+            )
+            return
+
+
+def report_silent_holder(folder: JobFolder, launch: str, shard: int, generation: int) -> None:
+    """Raise the alert for the holder of a lease that is taken over, unless it has left in good order."""
+    with contextlib.suppress(OSError, TokenmillError):  # the lease may be gone
+        heartbeat = folder.heartbeat(launch, int(folder.holder(launch, shard, generation)["task"]))
+        if heartbeat is not None and heartbeat["state"] == "working":
+            report_loss(folder, launch, "lost", heartbeat["host"])

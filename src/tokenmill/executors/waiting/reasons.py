@@ -1,0 +1,113 @@
+"""The causes behind SLURM's reasons for a wait or a refusal. See its page "Job Reason Codes"."""
+
+import re
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from tokenmill.executors.submissions import QueuedJob
+
+__all__: list[str] = []
+
+SUSPENDED_STATES = ("SUSPENDED", "STOPPED")
+PENDING_STATES = ("PENDING", "REQUEUE_HOLD", "SPECIAL_EXIT", "RESV_DEL_HOLD")
+
+
+class WaitCause(NamedTuple):
+    """A family of reasons that ask the same of a person."""
+
+    name: str
+    pattern: str
+    """Matches a part of a reason of ``squeue``, or of an error of ``sbatch``."""
+    advice: str
+    passes: bool = False
+    """Whether a refusal for it says nothing against the request, so that even a first one is repeated."""
+
+
+SUSPENSION = WaitCause(
+    "suspended",
+    r"^(SUSPENDED|STOPPED)$",
+    "A job of higher priority or an administrator has suspended it; it continues when SLURM resumes it.",
+)
+FULL_QUEUE = WaitCause(
+    "full_queue",
+    r"(QOS|Assoc)?(Max|Grp)SubmitJob\w+|MaxJobCount",
+    "The queue takes no more jobs. If `squeue --me` shows none that will end, ask the administrators.",
+    passes=True,
+)
+OVER_LIMIT = WaitCause(
+    "over_limit",
+    r"Partition(TimeLimit|Config)|MaxMemPerLimit|BadConstraints|InvalidQOS|(QOS|Account)NotAllowed"
+    r"|(QOS|Assoc)Max\w+Per(Job|Node)|QOSMin\w+|Job's (QOS|account) not permitted",
+    "Its partition or QOS does not allow this request now. If that is to stay, ask for less or change the "
+    "site's file, then use `tokenmill cancel` and `tokenmill resume`.",
+)
+REQUEUE_HOLD = WaitCause(
+    "requeue_hold",
+    r"JobHoldMaxRequeue|requeued.(in.)?held",
+    "SLURM holds it after a requeue. A driver submits it again; if none runs, use `tokenmill resume`.",
+)
+_CAUSES = (
+    SUSPENSION,
+    FULL_QUEUE,
+    OVER_LIMIT,
+    REQUEUE_HOLD,
+    WaitCause(
+        "hours",
+        r"(QOS|Assoc)Grp(\w*(?<!Run)Minutes|Wall)|QOSUsageThreshold|QOS usage threshold",
+        "The hours that are left to the account or QOS do not cover it. Ask the administrators for more; "
+        "a shorter time limit may still fit.",
+        passes=True,
+    ),
+    WaitCause(
+        "partition",
+        r"Partition(Down|Inactive)|partition not available \(inactive or drain\)",
+        "Its partition is drained or down (see `sinfo`). Wait, or name another one in the site's file.",
+        passes=True,
+    ),
+    WaitCause(
+        "maintenance",
+        r"Reserved.for.maintenance|System submissions disabled",
+        "It cannot end before a maintenance (see `scontrol show reservation`), and starts afterwards. "
+        "A shorter time limit may still fit.",
+        passes=True,
+    ),
+    WaitCause(
+        "nodes",  # PartitionNodeLimit is also reported for nodes that are down for a while
+        r"PartitionNodeLimit|NodeDown|UnavailableNodes:\w|Required node not available",
+        "Its partition has too few usable nodes for it (see `sinfo -R`). Wait, or ask for fewer.",
+    ),
+    WaitCause(
+        "held",
+        r"JobHeld\w+",
+        "It is held. `scontrol release JOB_ID` ends your own hold; else ask the administrators.",
+    ),
+    WaitCause(
+        "account",
+        r"InvalidAccount|AccountingPolicy|Invalid account",
+        "Its account may not run it now. Ask the administrators, or name another one in the site's file.",
+    ),
+    WaitCause(
+        "reservation",
+        r"Reservation(Deleted|Invalid)|Reservation \S+ was deleted|[Rr]equested reservation",
+        "Its reservation cannot be used. Take it out of the site's flags, then use `tokenmill cancel` and "
+        "`tokenmill resume`.",
+    ),
+)
+
+
+def find_wait_cause(reason: str) -> WaitCause | None:
+    """Return the cause of a reason; None for an unknown one, and for the usual ones of a busy cluster.
+
+    >>> find_wait_cause("AssocGrpCPUMinutesLimit").name, find_wait_cause("Priority")
+    ('hours', None)
+    """
+    return next((cause for cause in _CAUSES if re.search(cause.pattern, reason)), None)
+
+
+def find_wait_reason(jobs: Sequence[QueuedJob]) -> str:
+    """Return SLURM's reason why none of these jobs runs; empty if one does, or if they wait for others."""
+    if any(job.state not in (*PENDING_STATES, *SUSPENDED_STATES) for job in jobs):
+        return ""
+    reasons = [job.state if job.state in SUSPENDED_STATES else job.reason for job in jobs]
+    reasons = [reason for reason in reasons if reason != "Dependency"]
+    return min(reasons, key=lambda reason: find_wait_cause(reason) is None, default="")
