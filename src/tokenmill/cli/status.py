@@ -17,6 +17,9 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import driver_of
 from tokenmill.object_store.names import RUN_JSON
+from tokenmill.operations.billing.bill import make_bill
+from tokenmill.operations.billing.records import refresh_records
+from tokenmill.operations.billing.text import print_bill
 from tokenmill.operations.controller_status import controller_label, find_controller
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import state_of_run
@@ -130,18 +133,24 @@ def _show_run(run_dir: str, prometheus: str, output: Output, *, watch: bool) -> 
     sweep = None if output.quiet and not output.json else summarise_sweep(run_dir, states)
     value |= {"sweep": sweep["rows"]} if sweep else {}
 
+    bill = None
+    if output.json or not output.quiet:
+        run_url = storage.absolute(run_dir)
+        bill = make_bill(run_url, refresh_records(run_url), watcher.trackers)
+
     def text() -> None:
-        print_views(views)
+        print_views(views, has_prices=not (bill and bill["cost"]))  # the bill has the real price
         if eta.label:
             print(f"whole run: {eta.label}")
         if controller:
             print(f"controller: {controller_label(controller)}")
+        print_bill(bill)
         print_trainings(views)
         print_events(events)
         if sweep:
             print_sweep(sweep)
 
-    output.show(value | {"events": events}, text, quiet=state)
+    output.show(value | {"bill": bill, "events": events}, text, quiet=state)
 
 
 def _watch(run_dir: str, watcher: Watcher, prometheus: str) -> list[JobView]:

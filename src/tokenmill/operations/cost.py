@@ -6,9 +6,9 @@ requested   cores (GPUs) of a task times the time from its first heartbeat to it
 used        CPU time of attempts
 wasted      requested by attempts that committed nothing: failed, lost, or late (another committed first)
 
-The scheduler is not queried: it may have no accounting, and tasks record everything themselves. Interpreter
-start-up before the first heartbeat is not counted. In a gang with thousands of records, rank 0 represents all
-ranks of its attempt.
+The scheduler is not queried: tasks record all this themselves, and ``billing`` has what was allocated.
+Interpreter start-up before the first heartbeat is not counted. In a gang with thousands of records, rank 0
+represents all ranks of its attempt.
 
 >>> total([Usage(core_hours=1.5, max_rss_bytes=7), Usage(core_hours=0.5, max_rss_bytes=9)]).core_hours
 2.0
@@ -142,17 +142,23 @@ def _num_ranks(first_ranks: Iterable[Mapping[str, Any]]) -> int:
 
 
 _TaskKey = tuple[str, int, int]
+_Lives = dict[tuple[_TaskKey, str, int], tuple[float, float]]
+"""Task, scheduler id and pid -> start and end. The pid tells the starts of a requeued gang apart."""
 
 
 class UsageTracker:
     """Incremental usage of one job: records that can no longer change are read only once."""
 
     def __init__(self, folder: JobFolder, prices: Prices | None = None) -> None:
-        self._folder, self._prices = folder, prices or Prices()
+        self.folder = folder
+        self.usage = Usage()
+        """Result of the last poll."""
+        self._prices = prices or Prices()
         self._counted: set[str] = set()
         self._ended_tasks: set[tuple[str, int]] = set()
         self._tally = _Tally()
         self._num_polls = 0
+        self._alive = True
         self._only_rank0: bool | None = None
         self._resources = folder.job.resources
         self.running: list[dict[str, Any]] = []
@@ -161,35 +167,42 @@ class UsageTracker:
     def poll(self, *, alive: bool = True) -> Usage:
         """Usage up to now; unless tasks may be ``alive``, attempts that never ended count as lost."""
         if self._only_rank0 is None:  # decided once: later polls read only what is new
-            self._only_rank0 = is_large_gang(self._folder)
-        records = self._folder.attempt_files.read_new(self._counted, only_rank0=self._only_rank0)
-        return self._update(map(weighted, records) if self._only_rank0 else records, alive=alive)
+            self._only_rank0 = is_large_gang(self.folder)
+        records = self.folder.attempt_files.read_new(self._counted, only_rank0=self._only_rank0)
+        return self.update(map(weighted, records) if self._only_rank0 else records, alive=alive)
 
-    def _update(self, records: Iterable[Mapping[str, Any]], *, alive: bool) -> Usage:
+    def update(self, records: Iterable[Mapping[str, Any]], *, alive: bool) -> Usage:
+        """As ``poll``, with attempt records that are already loaded."""
         running = self.running = []
         for record in records:
             if record["outcome"] == "running":
                 running.append(dict(record))
             else:
                 self._tally.add(record)
-        launches = storage.list_names(self._folder.at("submissions"))
+        launches = storage.list_names(self.folder.at("submissions"))
         for launch in launches:
             self._read_heartbeats(launch)
-        for launch, heartbeat in folded_heartbeats(self._folder.url, self._counted):
+        for launch, heartbeat in folded_heartbeats(self.folder.url, self._counted):
             self._tally.add_heartbeat(launch, heartbeat)
         self._num_polls += 1
         self._tally.launches = len(launches)
-        dead = [] if alive else [final_record(self._folder, record) for record in running]
-        return self._tally.usage(self._resources, self._prices, running if alive else (), dead)
+        dead = [] if alive else [final_record(self.folder, record) for record in running]
+        self._alive = alive
+        self.usage = self._tally.usage(self._resources, self._prices, running if alive else (), dead)
+        return self.usage
+
+    def list_spans(self) -> list[tuple[str, str, float, float]]:
+        """Return launch, scheduler id, start and end of each life of a task or gang, as of the last poll."""
+        return self._tally.list_spans(self.running, alive=self._alive)
 
     def _read_heartbeats(self, launch: str) -> None:
         tasks = [
-            task for task in self._folder.started_tasks(launch) if (launch, task) not in self._ended_tasks
+            task for task in self.folder.started_tasks(launch) if (launch, task) not in self._ended_tasks
         ]
         first = self._num_polls * _MAX_HEARTBEATS % max(1, len(tasks))  # round robin
         limit = _MAX_HEARTBEATS if self._num_polls else len(tasks)
         for task in [*tasks[first:], *tasks[:first]][:limit]:
-            if heartbeat := self._folder.heartbeat(launch, task):
+            if heartbeat := self.folder.heartbeat(launch, task):
                 self._tally.add_heartbeat(launch, heartbeat)
                 if heartbeat.get("state") == "ended":
                     self._ended_tasks.add((launch, task))
@@ -199,7 +212,7 @@ def usage_of(
     folder: JobFolder, records: Iterable[Mapping[str, Any]], prices: Prices, *, alive: bool = True
 ) -> Usage:
     """Usage of a job whose attempt records are already loaded; see ``UsageTracker.poll``."""
-    return UsageTracker(folder, prices)._update(records, alive=alive)
+    return UsageTracker(folder, prices).update(records, alive=alive)
 
 
 def final_record(folder: JobFolder, record: Mapping[str, Any]) -> dict[str, Any]:
@@ -228,6 +241,7 @@ class _Tally:
         self._uptimes: dict[_TaskKey, float] = {}
         self._last: dict[_TaskKey, tuple[int, float]] = {}
         self._weights: dict[_TaskKey, int] = {}
+        self._lives: _Lives = {}
 
     def add(self, record: Mapping[str, Any]) -> None:
         """Count an attempt that has ended."""
@@ -242,6 +256,23 @@ class _Tally:
         self._cpu_seconds += weight * float(record.get("cpu_seconds", 0.0))
         self._max_rss_bytes = max(self._max_rss_bytes, int(record.get("max_rss_bytes", 0)))
         _widen(self._spans, record, seconds)
+        _widen_life(self._lives, record, seconds)
+
+    def list_spans(
+        self, running: Sequence[Mapping[str, Any]], *, alive: bool
+    ) -> list[tuple[str, str, float, float]]:
+        """As ``UsageTracker.list_spans``."""
+        lives = dict(self._lives)
+        for record in running:
+            _widen_life(
+                lives, record, self._elapsed(record, time.time()) if alive else self.last_seconds(record)
+            )
+        num_lives = Counter(key for key, _, _ in lives)
+        spans = []
+        for (key, scheduler_id, _), (start, end) in lives.items():
+            uptime = self._uptimes.get(key, 0.0) if num_lives[key] == 1 else 0.0  # it includes standing by
+            spans.append((key[0], scheduler_id, start, max(end, start + uptime)))
+        return spans
 
     def add_heartbeat(self, launch: str, heartbeat: Mapping[str, Any]) -> None:
         """Count a task's heartbeat."""
@@ -313,6 +344,14 @@ class _Tally:
 def _key(record: Mapping[str, Any]) -> _TaskKey:
     """Launch, task and rank of an attempt; the pid replaces a missing task number."""
     return (str(record["launch"]), int(record.get("task", record["pid"])), int(record["rank"]))
+
+
+def _widen_life(lives: _Lives, record: Mapping[str, Any], seconds: float) -> None:
+    if record.get("scheduler_id") and not record["rank"]:
+        key = (_key(record), str(record["scheduler_id"]), int(record["pid"]))
+        started = float(record["started"])
+        start, end = lives.get(key, (started, started))
+        lives[key] = (min(start, started), max(end, started + seconds))
 
 
 def _widen(spans: dict[_TaskKey, tuple[float, float]], record: Mapping[str, Any], seconds: float) -> None:

@@ -23,6 +23,8 @@ from tokenmill.executors.run_state import JobStatus, driver_of, job_status, queu
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.secrets.declared import run_redactor
 from tokenmill.operations import cost
+from tokenmill.operations.billing.bill import make_bill
+from tokenmill.operations.billing.records import read_records, refresh_records
 from tokenmill.operations.curves.stored import is_curve
 from tokenmill.operations.funnel import funnel_of, reading_of
 from tokenmill.operations.goodput import AttemptHistory
@@ -37,6 +39,8 @@ from tokenmill.telemetry import Counters
 __all__ = ["FAILED_OUTCOMES", "collect", "log_tail", "mark_lost", "write_report"]
 
 _FORMAT = 1
+_ACCOUNTING_SECONDS = 20.0
+"""Timeout of sacct; it is longer than that of ``status``, since a report is kept."""
 _MAX_OUTPUTS = 1000
 _MAX_FAILURES = 20
 _MAX_EVENTS = 50
@@ -55,6 +59,7 @@ def write_report(run_url: str, redactor: Redactor | None = None) -> str:
         InputError: the folder is not a run.
     """
     run_url = storage.absolute(run_url)
+    refresh_records(run_url, _ACCOUNTING_SECONDS)
     report = collect(run_url, redactor)
     storage.write_atomic(storage.join(run_url, "report.json"), storage.dump_json(report, indent=1))
     url = storage.join(run_url, "report.html")
@@ -98,14 +103,13 @@ def _collect_jobs(run_url: str) -> dict[str, Any]:
     now = time.time()
     prices, driven = cost.prices_of(run_url), driver_of(run_url) is not None
     queue = queue_of(run_url)
-    jobs, timeline, usages = [], [], []
+    jobs, timeline, trackers = [], [], {}
     for row in run["jobs"]:
         folder = JobFolder(storage.join(run_url, row["folder"]))
         status = job_status(folder, driven=driven, queue=queue)
-        attempts, usage = _read_attempts(folder, prices, alive=bool(status.running))
-        usages.append(usage)
-        attempts = mark_lost(folder, attempts, driven=driven)
-        job = _job(folder, status, attempts, usages[-1])
+        tracker = trackers[row["name"]] = cost.UsageTracker(folder, prices)
+        attempts = mark_lost(folder, _read_attempts(tracker, alive=bool(status.running)), driven=driven)
+        job = _job(folder, status, attempts, tracker.usage)
         job["parents"] = [*row["parents"], *_recipe_inputs(job, run["recipe"]["inputs"])]
         jobs.append(job)
         timeline.append({"name": status.name, "state": status.state, **_spans(attempts, status.state, now)})
@@ -132,8 +136,9 @@ def _collect_jobs(run_url: str) -> dict[str, Any]:
         },
         "totals": {
             "state": state_of_run(run_url, states, driven=driven),
-            **_totals(jobs, timeline, cost.total(usages)),
+            **_totals(jobs, timeline, cost.total([each.usage for each in trackers.values()])),
         },
+        "bill": make_bill(run_url, read_records(run_url), trackers),
         "counters": counters.values,
         "jobs": jobs,
         "timeline": timeline,
@@ -145,17 +150,17 @@ def _collect_jobs(run_url: str) -> dict[str, Any]:
     }
 
 
-def _read_attempts(
-    folder: JobFolder, prices: cost.Prices, *, alive: bool
-) -> tuple[list[dict[str, Any]], cost.Usage]:
-    """Records and usage of a job; of a large gang rank 0's records, and all of its last attempt."""
+def _read_attempts(tracker: cost.UsageTracker, *, alive: bool) -> list[dict[str, Any]]:
+    """Count and return the records of a job; of a large gang rank 0's, and all of its last attempt."""
+    folder = tracker.folder
     if not cost.is_large_gang(folder):
         attempts = folder.attempts()
-        return attempts, cost.usage_of(folder, attempts, prices, alive=alive)
+        tracker.update(attempts, alive=alive)
+        return attempts
     first_ranks = folder.attempt_files.read_new(set(), only_rank0=True)
     attempts = sorted(first_ranks, key=lambda record: record["started"])
-    usage = cost.usage_of(folder, map(cost.weighted, attempts), prices, alive=alive)
-    return [*attempts[:-1], *folder.attempts(f"{attempts[-1]['attempt']}.")], usage
+    tracker.update(map(cost.weighted, attempts), alive=alive)
+    return [*attempts[:-1], *folder.attempts(f"{attempts[-1]['attempt']}.")]
 
 
 def _recipe_inputs(job: Mapping[str, Any], inputs: Mapping[str, Any]) -> list[str]:

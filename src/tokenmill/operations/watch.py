@@ -75,6 +75,7 @@ class Watcher:
 
     Attributes:
         queue: SLURM's queue as the last poll saw it, so that a caller needs no second ``squeue``.
+        trackers: the usage of each job by its name, so that a bill reads no record again.
     """
 
     def __init__(self, run_url: str, clock: Callable[[], float] = time.monotonic) -> None:
@@ -82,6 +83,7 @@ class Watcher:
         self._run_url = storage.absolute(run_url)
         self._prices = prices_of(self._run_url)
         self._jobs: dict[str, _JobWatch] = {}
+        self.trackers: dict[str, UsageTracker] = {}
         self._waiting: set[str] = set()
         self._planned: dict[str, float] = {}
         self._due = float("-inf")
@@ -109,7 +111,8 @@ class Watcher:
             url = storage.join(self._run_url, row["folder"])
             if url not in self._jobs:
                 folder = JobFolder(url)
-                self._jobs[url] = _JobWatch(folder, UsageTracker(folder, self._prices), self._clock)
+                tracker = self.trackers[row["name"]] = UsageTracker(folder, self._prices)
+                self._jobs[url] = _JobWatch(folder, tracker, self._clock)
             job = self._jobs[url]
             status = known.get(url) or job.status(driven=driven, queue=self.queue)
             views.append(job.view(status, tuple(row["parents"])))

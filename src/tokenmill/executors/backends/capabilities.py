@@ -9,8 +9,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
-from tokenmill.executors.job import Job
+from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import Launch
+from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.submissions import QueueAnswer
 
 if TYPE_CHECKING:
@@ -42,6 +43,14 @@ class ChecksRequests(Protocol):
 
     def check_requests(self, jobs: Sequence[Job]) -> list[str]:
         """Return a sentence with a fix for each limit that would keep some of the jobs from starting."""
+
+
+@runtime_checkable
+class QuotesScripts(Protocol):
+    """An executor whose scheduler may allocate, and bill, more than the tasks ask for."""
+
+    def quote(self, script: str, resources: Resources | None) -> list[Quote]:
+        """Return what the script of a job with these resources is allocated; None: that of a controller."""
 
 
 @runtime_checkable

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Sequence, Set
 from typing import Protocol, runtime_checkable
 
+from tokenmill.executors.backends.slurm.billing.accounting import SlurmAccounting
 from tokenmill.executors.backends.slurm.queue_access import SlurmQueue
 from tokenmill.executors.submissions import STATUS_SECONDS, QueueAnswer, Submission
 
@@ -29,6 +30,11 @@ class ReachesQueue(Protocol):
 
     def list_nodes(self) -> Set[str]:
         """Return the names of the cluster's nodes; none if they are not known."""
+
+
+def accounting_access(timeout_seconds: float | None = None) -> SlurmAccounting:
+    """Return the accounting of the submissions that run folders record."""
+    return SlurmAccounting(timeout_seconds)
 
 
 def queue_access(executor: object = None) -> ReachesQueue:

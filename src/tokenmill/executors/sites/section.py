@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Literal
 
+from tokenmill.executors.sites.billing import check_weights
 from tokenmill.executors.sites.container import Container, other_form
 from tokenmill.executors.sites.flags import check_flags
 from tokenmill.values import added, check_range
@@ -56,6 +57,7 @@ class SiteSection:
     """Billing weights, which replace the inherited ones."""
 
     def __post_init__(self) -> None:
+        check_weights(self.billing_weights or {})
         check_range(self, *NUMBERS, at_least=0)
         check_flags(self.flags or {}, "flags")
         if fault := other_form(self.python or "", self.flags or {}, self.srun_args or ()):

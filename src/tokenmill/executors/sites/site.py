@@ -7,6 +7,7 @@ from typing import Any, Literal
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Resources
 from tokenmill.executors.planning.tracking import TrackingConfig
+from tokenmill.executors.sites.billing import check_weights
 from tokenmill.executors.sites.container import Container, other_form
 from tokenmill.executors.sites.flags import check_flags, override_flags, with_dashes, without_gpus
 from tokenmill.executors.sites.section import NUMBERS, SiteSection
@@ -127,6 +128,7 @@ class Site:
         if fault and (fault.where == "python" or self.container):
             raise fault
         check_flags(self.flags, f"site {self.name}, flags")
+        check_weights(self.billing_weights)
         check_range(self, *NUMBERS, "long_wait_seconds", at_least=0)
         self._check_sections()
 

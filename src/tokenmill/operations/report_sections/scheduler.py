@@ -6,6 +6,7 @@ from typing import Any
 from tokenmill.html import svg, units
 from tokenmill.html.markup import Html, join, scrolling_table, tag
 from tokenmill.html.page import card, collapsed, meter, table
+from tokenmill.operations.billing.text import bill_notes, bill_table, bill_title
 from tokenmill.operations.planning import budget
 from tokenmill.operations.report_sections.parts import (
     preformatted,
@@ -43,6 +44,7 @@ def scheduler_html(report: Mapping[str, Any]) -> Html:
         card("Jobs", graph),
         card("Timeline", svg.timeline(report["timeline"])),
         card("Resource usage", _usage(jobs, report["totals"]["usage"])),
+        _bill(report.get("bill")),
     ]
     return join(*sections)
 
@@ -56,11 +58,30 @@ def _totals(report: Mapping[str, Any]) -> list[tuple[str, str]]:
         (units.duration(totals["wall_seconds"]), "wall time"),
         (units.hours(totals["core_hours"]), "core-hours"),
         *([(units.hours(totals["gpu_hours"]), "GPU-hours")] if totals["gpu_hours"] else []),
-        *([(units.price(totals["usage"]["cost"]), "cost")] if totals["usage"]["cost"] else []),
+        *_cost_tiles(report),
         (units.size(totals["output_bytes"]), f"in {units.counted(totals['outputs'], 'output file')}"),
         (f"{totals['failed_attempts']:,}", f"of {units.counted(totals['attempts'], 'attempt')} failed"),
         *([(f"{stopped:,}", "stopped, as by a preemption")] if stopped else []),
     ]
+
+
+def _bill(bill: Mapping[str, Any] | None) -> Html:
+    if not bill or not bill["lines"]:
+        return Html()
+    notes = join(*(tag("p.quiet", note) for note in bill_notes(bill)))
+    return card(bill_title(bill), join(table(*bill_table(bill)), notes))
+
+
+def _cost_tiles(report: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return the billed hours and their price, or without a bill the price of the tasks' hours."""
+    bill = report.get("bill")
+    cost = report["totals"]["usage"]["cost"]
+    shown = []
+    if bill and bill["lines"]:
+        cost = bill["cost"]
+        label = "billing-hours, estimated" if bill["is_estimate"] else "billing-hours"
+        shown.append((units.hours(bill["billing_hours"]), label))
+    return [*shown, (units.price(cost), "cost")] if cost else shown
 
 
 def _budget(split: Mapping[str, Any]) -> Html:

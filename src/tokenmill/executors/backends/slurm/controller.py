@@ -13,6 +13,7 @@ from tokenmill import storage
 from tokenmill.child_python import python_command
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, SubmissionError, TokenmillError
+from tokenmill.executors.backends.slurm.billing.quotes import record_controller_start, record_quotes
 from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit
 from tokenmill.executors.backends.slurm.obstacles.patience import submit_patiently
 from tokenmill.executors.backends.slurm.script import (
@@ -32,6 +33,7 @@ from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch, launches_of
 from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.run_state import excused_jobs, folders_of
+from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.submissions import warn_once
 from tokenmill.executors.waiting.episodes import WaitEpisode
@@ -59,6 +61,7 @@ class _Submitter(Protocol):
     @property
     def cluster_name(self) -> str: ...
     def live(self, launches: Sequence[Launch]) -> set[str] | None: ...
+    def quote(self, script: str, resources: Resources | None) -> list[Quote]: ...
     def job_ids(self, launch: Launch) -> list[str]: ...
     def affordable_exclusions(
         self, resources: Resources, excluded: Sequence[str], *, num_needed: int
@@ -148,7 +151,9 @@ def _submit(controller: Controller, executor: _Submitter, after: Sequence[str]) 
     intent |= {"owner": user_name(os.getuid()), "cluster": executor.cluster_name}
     intent |= {"is_standby": controller.is_standby}
     storage.write_atomic(storage.join(controller.url, "intent.json"), storage.dump_json(intent))
-    storage.write_atomic(path, controller_script(controller, executor, after).encode())
+    script = controller_script(controller, executor, after)
+    storage.write_atomic(path, script.encode())
+    record_quotes(controller.url, executor.quote(script, None))
     on_silence = SchedulerOutage(controller.run_url).note_silence
     job_id = submit(
         controller.name, str(storage.local_path(path)), f"{controller.kind} controller", on_silence
@@ -164,6 +169,7 @@ def with_standby(run_url: str, kind: str, executor: _Submitter, job_id: str) -> 
 
     The standby stays only if the block is interrupted or loses the storage. Any other error would recur.
     """
+    record_controller_start(run_url)
     _report_replacement(run_url, job_id)
     # A requeued controller finds its standby under the same name.
     token = hashlib.sha256(f"{storage.absolute(run_url)} {job_id}".encode()).hexdigest()[:8]

@@ -18,6 +18,7 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.activity import unseen_launches
 from tokenmill.executors.backends.slurm import controller, limits, queries
+from tokenmill.executors.backends.slurm.billing.quotes import quote_script, record_quotes
 from tokenmill.executors.backends.slurm.client import MAX_JOB_COUNT, cancel_jobs, check_programs, submit
 from tokenmill.executors.backends.slurm.container_faults import check_last_start, image_error
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
@@ -41,6 +42,7 @@ from tokenmill.executors.frozen.launches import LaunchCode
 from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import Launch, Obstacle, record_intent
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.sites.container import HostView, missing_image, other_form, write_wrapper
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.submissions import (
@@ -251,6 +253,10 @@ class SlurmExecutor(SlurmQueue):
             warn_once(str(image_error(container, self.site)))
         return [script for _, script in self.scripts(launch)]
 
+    def quote(self, script: str, resources: Resources | None) -> list[Quote]:
+        """As ``QuotesScripts.quote``."""
+        return quote_script(script, resources, self.site, self._cluster)
+
     def launch(self, launch: Launch) -> None:
         """Submit every chunk, or as many tasks as the queue takes: any task can do any shard.
 
@@ -298,7 +304,10 @@ class SlurmExecutor(SlurmQueue):
         """Submit a chunk, halved until the queue takes it, and record its id."""
         job, name = launch.folder.job, job_name(launch, chunk)
         path = str(storage.local_path(storage.join(launch.url, f"chunk{chunk.number}.sbatch")))
-        storage.write_atomic(path, self.script(launch, chunk, previous).encode())
+        script = self.script(launch, chunk, previous)
+        storage.write_atomic(path, script.encode())
+        if chunk.number == 0:  # the jobs of all chunks are of one size
+            record_quotes(launch.url, self.quote(script, launch.asked))
         try:
             job_id = submit(name, path, job.name, SchedulerOutage(launch.folder.run_url).note_silence)
         except QueueFullError as error:

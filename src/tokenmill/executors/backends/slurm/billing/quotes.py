@@ -1,0 +1,146 @@
+"""What SLURM will allocate for a batch script, and bill for it.
+
+The size is read from the script's ``#SBATCH`` lines, as SLURM reads it. So spare nodes, packed and shared
+allocations, and whatever the site's flags add are all counted in one way.
+"""
+
+import contextlib
+import functools
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
+
+from tokenmill import storage
+from tokenmill.environment import variable
+from tokenmill.errors import SubmissionError, TokenmillError
+from tokenmill.executors.backends.slurm.billing.accounting import SlurmAccounting
+from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, count_gpus
+from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
+from tokenmill.executors.backends.slurm.packing.nodes import node_size
+from tokenmill.executors.backends.slurm.script import parts_of
+from tokenmill.executors.job import Resources
+from tokenmill.executors.sites.billing import (
+    GPU,
+    QUOTE_JSON,
+    STARTED_JSON,
+    Quote,
+    parse_tres,
+    parse_weights,
+    split_pairs,
+    weigh,
+)
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.submissions import STATUS_SECONDS, warn_once
+
+__all__: list[str] = []
+
+_FLAG = re.compile(r"^#SBATCH --([\w-]+)(?:='?(.*?)'?)?$", re.MULTILINE)
+
+
+def quote_script(script: str, resources: Resources | None, site: Site, cluster: ClusterFacts) -> list[Quote]:
+    """Return a quote for each component of the script of a job with these resources; None: a controller."""
+    headers = [dict(_FLAG.findall(text)) for text in script.split("\n#SBATCH hetjob\n")]
+    if resources is None:
+        return [_quote(headers[0], Resources(), site.for_controller(), cluster)]
+    parts = parts_of(resources)
+    if len(headers) < len(parts):  # all parts run on the same kind of node
+        parts = (max(parts, key=lambda part: part.gpus),)
+    quotes = []
+    for flags, part in zip(headers, parts, strict=True):
+        task = Resources(cpus=part.cpus, gpus=part.gpus, memory_bytes=part.memory_bytes)
+        flat = site.for_kind(has_gpus=part.gpus > 0, section=resources.section)
+        quotes.append(_quote(flags, task, flat, cluster))
+    return quotes
+
+
+def record_quotes(folder_url: str, quotes: Sequence[Quote]) -> None:
+    """Store the quotes of a submission, so that its bill needs neither the site's file nor the cluster."""
+    data = storage.dump_json([asdict(quote) for quote in quotes])
+    storage.write_atomic(storage.join(folder_url, QUOTE_JSON), data)
+
+
+def record_controller_start(run_url: str) -> None:
+    """Mark the start of this controller job, by which its time is estimated if there is no accounting."""
+    token = variable("SLURM_JOB_NAME").rpartition("-")[0].rpartition("-")[2]
+    url = storage.join(run_url, "controllers", token)
+    with contextlib.suppress(TokenmillError, OSError):  # the driver reports an outage of the storage
+        if storage.exists(storage.join(url, QUOTE_JSON)):
+            storage.publish_once(storage.join(url, STARTED_JSON), storage.dump_json({"token": token}))
+
+
+def _quote(flags: Mapping[str, str], task: Resources, site: Site, cluster: ClusterFacts) -> Quote:
+    partition = (flags.get("partition") or cluster.default_partition).partition(",")[0]
+    site = replace(site, partition=partition, constraint=flags.get("constraint", ""))
+    node = node_size(site, cluster, task)
+    if flags.get("exclusive") == "":
+        node = replace(node, is_whole=True)
+    if node.is_whole and not node.cores:
+        warn_once(
+            f"costs are too low: site {site.name} gives whole nodes of unknown size; set cores_per_node"
+        )
+    tres = _allocate(flags, node, task)
+    if site.gpu_type:
+        tres[f"{GPU}:{site.gpu_type.lower()}"] = tres[GPU]
+    config = cluster.config if cluster.partitions else {}  # a dry run may be away from the cluster
+    priority_flags = config.get("PriorityFlags", "")
+    weights = parse_weights(split_pairs(cluster.partitions.get(partition, {}).get("TRESBillingWeights", "")))
+    tres["billing"] = int(weigh(tres, weights, priority_flags))  # SLURM truncates it
+    account = flags.get("account", "")
+    usage_factor = 1.0
+    if "slurmdbd" in config.get("AccountingStorageType", ""):
+        qos = flags.get("qos") or _find_default_qos(cluster, account, partition)
+        usage_factor = _read_usage_factors(cluster).get(qos, 1.0)
+    last_index = re.match(r"0-(\d+)", flags.get("array", ""))
+    return Quote(
+        tres=tres,
+        num_jobs=int(last_index[1]) + 1 if last_index else 1,
+        account=account,
+        site_weights=parse_weights(site.billing_weights),
+        priority_flags=priority_flags,
+        usage_factor=usage_factor,
+        has_gpu_accounting=GPU in config.get("AccountingStorageTRES", "").split(","),
+    )
+
+
+def _count(flags: Mapping[str, str], name: str) -> int:
+    """Return the number in a flag such as ``4``, ``a100:4`` or the range ``4-8``; 0 without the flag."""
+    match = re.match(r"\d+", flags.get(name, "").rpartition(":")[2])
+    return int(match[0]) if match else 0
+
+
+def _allocate(flags: Mapping[str, str], node: NodeSize, task: Resources) -> dict[str, float]:
+    """Return the TRES of one job with these flags."""
+    count = functools.partial(_count, flags)
+    num_tasks = count("ntasks") or (count("nodes") or 1) * (count("ntasks-per-node") or 1)
+    tasks_per_node = count("ntasks-per-node") or max(1, node.count_workers(task))
+    num_nodes = count("nodes") or math.ceil(num_tasks / tasks_per_node)
+    gpus_per_node = count("gpus-per-node") or count_gpus(flags.get("gres", ""))
+    gpus = count("gpus") or num_tasks * count("gpus-per-task") or num_nodes * gpus_per_node
+    cpus = gpus * count("cpus-per-gpu") or num_tasks * (count("cpus-per-task") or 1)
+    if node.is_whole:  # sbatch(1), --exclusive: all CPUs and GRES, but only the memory that is asked for
+        cpus = max(cpus, num_nodes * node.cores)
+        gpus = max(gpus, num_nodes * node.gpus)
+    megabytes = 0.0
+    for name, times in (("mem", num_nodes), ("mem-per-cpu", cpus), ("mem-per-gpu", gpus)):
+        megabytes += times * parse_tres(f"mem={flags.get(name, '')}").get("mem", 0.0)
+    if not megabytes and (node.is_whole or "mem" in flags):
+        megabytes = num_nodes * node.memory_bytes / MEGABYTE
+    return {"cpu": cpus, "mem": megabytes, "node": num_nodes, GPU: gpus}
+
+
+def _find_default_qos(cluster: ClusterFacts, account: str, partition: str) -> str:
+    for each in cluster.associations:
+        if account in ("", each["account"]) and each["partition"] in ("", partition):
+            return each["defaultqos"] or ("normal" if "," in each["qos"] else each["qos"])
+    return "normal"
+
+
+@functools.lru_cache(maxsize=8)
+def _read_usage_factors(cluster: ClusterFacts) -> dict[str, float]:
+    """Return the factors by QOS; they are asked once for a cluster's facts."""
+    try:
+        return SlurmAccounting(STATUS_SECONDS).query_usage_factors()
+    except SubmissionError as error:
+        warn_once(f"estimates of costs take every QOS's UsageFactor as 1: {error.what}")
+        return {}

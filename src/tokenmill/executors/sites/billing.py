@@ -1,0 +1,158 @@
+"""The arithmetic of a bill: trackable resources (TRES) and their weights. Nothing here asks a cluster.
+
+    billing-hours = hours x weighted TRES of the allocation x UsageFactor of its QOS
+
+See ``TRESBillingWeights`` and ``PriorityFlags`` in slurm.conf(5), and ``UsageFactor`` in sacctmgr(1).
+"""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from tokenmill.errors import ConfigError
+
+__all__: list[str] = []
+
+GPU = "gres/gpu"
+QUOTE_JSON = "quote.json"
+"""The file beside a batch script that holds a ``Quote`` for each of its components."""
+STARTED_JSON = "started.json"
+"""The file in the folder of a controller that was written at its start."""
+_NAME = re.compile(r"cpu|mem|node|(gres|license|bb)/[\w:.@-]+")
+_AMOUNT = re.compile(r"(-?(?:\d+\.?\d*|\.\d+)(?:E[-+]?\d+)?)(?:([KMGTP])B?)?")
+
+
+def _split_amount(name: str, value: float | str) -> tuple[float, float] | None:
+    """Return a number and the size of its suffix in base units, which are MiB for memory; None if invalid."""
+    match = _AMOUNT.fullmatch(str(value).upper())
+    if match is None:
+        return None
+    if not match[2]:
+        return float(match[1]), 1.0
+    base = 2 if name == "mem" or name.startswith("bb/") else 0
+    return float(match[1]), 1024.0 ** ("KMGTP".index(match[2]) + 1 - base)
+
+
+def split_pairs(text: str) -> dict[str, str]:
+    """Return the values of a list such as ``CPU=1,Mem=0.25G`` by their names in lower case."""
+    return {name.lower(): value for name, value in re.findall(r"([^,=]+)=([^,]*)", text)}
+
+
+def parse_tres(text: str) -> dict[str, float]:
+    """Return the amounts in a list of TRES, with memory in MiB.
+
+    >>> parse_tres("billing=3,cpu=8,mem=1.50G")
+    {'billing': 3.0, 'cpu': 8.0, 'mem': 1536.0}
+    """
+    amounts = {name: _split_amount(name, value) for name, value in split_pairs(text).items()}
+    return {name: amount[0] * amount[1] for name, amount in amounts.items() if amount}
+
+
+def parse_weights(weights: Mapping[str, float | str]) -> dict[str, float]:
+    """Return the weight of one base unit of each TRES; ``mem: 0.25G`` means 0.25 for each GiB."""
+    amounts = {name.lower(): _split_amount(name.lower(), value) for name, value in weights.items()}
+    return {name: amount[0] / amount[1] for name, amount in amounts.items() if amount}
+
+
+def check_weights(weights: Mapping[str, float | str]) -> None:
+    """Raise ``ConfigError`` for a name that is no TRES, or a weight that is no number."""
+    for name, value in weights.items():
+        if not _NAME.fullmatch(name.lower()) or _split_amount(name.lower(), value) is None:
+            raise ConfigError(
+                "not a billing weight",
+                where="billing_weights",
+                expected="cpu, mem, node, gres/NAME, license/NAME or bb/NAME, and a number like 2 or 0.25G",
+                got=f"{name}: {value}",
+                fix="write billing_weights: {cpu: 1, mem: 0.25G, gres/gpu: 32}, or {node: 1} for node-hours",
+            )
+
+
+def weigh(tres: Mapping[str, float], weights: Mapping[str, float], priority_flags: str = "") -> float:
+    """Return the billing units of an allocation; without weights they are its CPUs.
+
+    >>> tres, weights = {"cpu": 1, "mem": 8192, GPU: 1}, {"cpu": 1, "mem": 0.25 / 1024, GPU: 4}
+    >>> [weigh(tres, weights, flags) for flags in ("", "MAX_TRES", "MAX_TRES_GRES")]
+    [7.0, 4.0, 6.0]
+    """
+    flags = priority_flags.split(",")
+    largest_of: tuple[str, ...] = ()
+    if "MAX_TRES_GRES" in flags:
+        largest_of = ("cpu", "mem", "node")
+    elif "MAX_TRES" in flags:
+        largest_of = ("cpu", "mem", "node", "gres/")
+    units = {name: float(weight * tres.get(name, 0)) for name, weight in (weights or {"cpu": 1}).items()}
+    largest = max((value for name, value in units.items() if name.startswith(largest_of)), default=0.0)
+    return largest + sum(value for name, value in units.items() if not name.startswith(largest_of))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Charge:
+    """Hours for which resources are allocated, whether or not tasks use them."""
+
+    core_hours: float = 0.0
+    gpu_hours: float = 0.0
+    billing_hours: float = 0.0
+    """Hours in the unit of the site's weights."""
+
+    def __add__(self, other: "Charge") -> "Charge":
+        return Charge(
+            core_hours=self.core_hours + other.core_hours,
+            gpu_hours=self.gpu_hours + other.gpu_hours,
+            billing_hours=self.billing_hours + other.billing_hours,
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Quote:
+    """What one SLURM job, or one component of a heterogeneous job, is allocated, and how that is billed."""
+
+    tres: Mapping[str, float] = field(default_factory=dict)
+    """As ``AllocTRES`` of sacct, whose ``billing`` follows from the partition's weights."""
+    num_jobs: int = 1
+    """Jobs of this size that the script submits."""
+    account: str = ""
+    """Empty if it is the user's default account, whose name is unknown."""
+    site_weights: Mapping[str, float] = field(default_factory=dict)
+    """Weights of the site's file, which replace those of the partition."""
+    priority_flags: str = ""
+    usage_factor: float = 1.0
+    has_gpu_accounting: bool = False
+    """Whether sacct lists GPUs, which by default it does not."""
+
+    def charge(self, seconds: float) -> Charge:
+        """Return the charge for holding the resources of one job for so long."""
+        units = self.tres.get("billing", 0.0)  # sacct leaves it out where it is zero
+        if self.site_weights:
+            units = weigh(self.tres, self.site_weights, self.priority_flags)
+        hours = seconds / 3600
+        return Charge(
+            core_hours=hours * self.tres.get("cpu", 0.0),
+            gpu_hours=hours * self.tres.get(GPU, 0.0),
+            billing_hours=hours * units * self.usage_factor,
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class AccountedTime:
+    """The time of all jobs of a submission that SLURM's accounting lists with the same values."""
+
+    account: str
+    qos: str
+    tres: str
+    """Their ``AllocTRES``."""
+    component: int
+    """Index in a heterogeneous job."""
+    seconds: float
+    num_starts: int
+    """A job that was requeued counts once for each start."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class AccountedJobs:
+    """The answer of SLURM's accounting about one submission."""
+
+    times: tuple[AccountedTime, ...]
+    has_ended: bool
+    """Whether all its jobs are listed, and none of them is queued or running."""
+    may_requeue: bool
+    """Whether one was preempted or lost its node; its next start is listed only once it is eligible."""

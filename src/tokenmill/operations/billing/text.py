@@ -1,0 +1,75 @@
+"""A bill as a table and notes, the same in ``status`` and in the report."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from tokenmill.html import units
+from tokenmill.operations.tables import print_heading, print_table, print_wrapped
+
+__all__: list[str] = []
+
+_COLUMNS = {
+    "billing_hours": "billing-hours",
+    "cost": "cost",
+    "core_hours": "core-hours",
+    "task_core_hours": "in tasks",
+    "used_core_hours": "CPU used",
+    "gpu_hours": "GPU-hours",
+    "task_gpu_hours": "in tasks",
+}
+
+
+def bill_title(bill: Mapping[str, Any]) -> str:
+    """Return a heading that says where the figures come from."""
+    return "Allocated and billed: " + ("an estimate" if bill["is_estimate"] else "by SLURM's accounting")
+
+
+def bill_table(bill: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
+    """Return the columns, and a row for each job, for jobs that shared an allocation, and for controllers."""
+    keys = [key for key in _COLUMNS if bill["gpu_hours"] or "gpu" not in key]
+    if not bill["cost"]:
+        keys.remove("cost")
+    lines = [(_name_line(line), line) for line in bill["lines"]]
+    if len(lines) > 1:
+        lines.append(("together", bill))
+    rows = []
+    for name, line in lines:
+        cells = [units.price(line[key]) if key == "cost" else units.hours(line[key]) for key in keys]
+        if line["is_estimate"]:
+            cells[0] = f"about {cells[0]}"
+        rows.append([name, *cells])
+    return ["for", *(_COLUMNS[key] for key in keys)], rows
+
+
+def _name_line(line: Mapping[str, Any]) -> str:
+    jobs = line["jobs"]
+    if len(jobs) > 2:
+        return f"{jobs[0]} and {len(jobs) - 1} more"
+    return " and ".join(jobs) or "controllers"
+
+
+def bill_notes(bill: Mapping[str, Any]) -> list[str]:
+    """Return sentences about each account's share, and about what is estimated or missing."""
+    notes = []
+    for account, charge in bill["accounts"].items() if any(bill["accounts"]) else ():
+        name = f"Account {account}" if account else "The default account"
+        notes.append(f"{name}: {units.hours(charge['billing_hours'])} billing-hours.")
+    if bill["as_of"]:
+        notes.append(f"Some jobs had not ended when sacct answered, at {units.moment(bill['as_of'])}.")
+    if any(line["is_estimate"] for line in bill["lines"]):
+        notes.append("Estimates count only the time in which tasks ran, so the real bill is higher.")
+    if bill["num_unknown"]:
+        notes.append(f"Not counted: {units.counted(bill['num_unknown'], 'submission')} of unknown size.")
+    if bill["problem"]:
+        notes.append(f"Accounting is missing: {bill['problem']}.")
+    return [units.printable(note) for note in notes]
+
+
+def print_bill(bill: Mapping[str, Any] | None) -> None:
+    """Print a bill, unless nothing has been allocated yet."""
+    if not bill or not bill["lines"]:
+        return
+    print_heading(bill_title(bill))
+    print_table(*bill_table(bill))
+    for note in bill_notes(bill):
+        print_wrapped(note)

@@ -1,0 +1,256 @@
+"""Bills: weights, the size of a script's allocation, rare queries of sacct, and estimates without it."""
+
+import json
+import os
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+from tokenmill import storage
+from tokenmill.cli import app
+from tokenmill.errors import ConfigError, StorageError, SubmissionError
+from tokenmill.executors.backends.slurm.billing import accounting
+from tokenmill.executors.backends.slurm.billing.quotes import (
+    quote_script,
+    record_controller_start,
+    record_quotes,
+)
+from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.graph import lay_out, write_run
+from tokenmill.executors.job import Job, Recipe, Resources, Sharding
+from tokenmill.executors.launch import Launch, record_intent
+from tokenmill.executors.run_state import folders_of
+from tokenmill.executors.sites.billing import GPU, Quote
+from tokenmill.executors.sites.section import SiteSection
+from tokenmill.executors.sites.site import Site
+from tokenmill.operations.billing import bill, records
+from tokenmill.operations.billing.text import bill_notes, bill_title
+from tokenmill.operations.cost import Prices, UsageTracker, record_prices
+from tokenmill.operations.report import write_report
+
+NODE = Quote(tres={"cpu": 8, "node": 1, GPU: 2, "billing": 20})
+TRES = "billing=20,cpu=8,mem=800M,node=1"
+
+
+@dataclass
+class Lab:
+    """A run of the jobs a and b, with a clock and the answers of slurmdbd."""
+
+    run: Path
+    now: float = 1e9
+    lines: list[str] = field(default_factory=list)
+    queries: list[str] = field(default_factory=list)
+    error: str = ""
+    attempts: dict[str, list[dict[str, Any]]] = field(default_factory=lambda: {"a": [], "b": []})
+
+    def answer(self, command: Sequence[str], **_: Any) -> str:
+        if command[0] == "sacctmgr":
+            return "normal|1.000000\nlow|0.500000\n"
+        self.queries.append(command[-1])
+        if self.error:
+            raise SubmissionError("sacct failed", got=self.error)
+        return "\n".join(self.lines)
+
+    def submit(self, job: str, job_id: int, *quotes: Quote) -> Path:
+        token = f"{job_id:08d}"
+        if job == "gate":
+            folder = self.run / "controllers" / token
+            storage.write_atomic(str(folder / "intent.json"), b'{"kind": "gate", "owner": "ada"}')
+        else:
+            launch = Launch(token=token, folder=folders_of(str(self.run))[job], num_tasks=2)
+            record_intent(launch, "slurm")
+            folder = Path(launch.url)
+        (folder / "receipt0.json").write_text(json.dumps({"job_id": str(job_id)}))
+        if quotes:
+            record_quotes(str(folder), quotes)
+        return folder
+
+    def account(self, job_id: str, hours: int, state: str = "COMPLETED", payer: str = "lab|normal") -> None:
+        self.lines.append(
+            f"{job_id}|tokenmill-a-{int(job_id[0]):08d}-c0|{state}|{payer}|{3600 * hours}|{TRES}"
+        )
+
+    def work(self, scheduler_id: str, task: int, first_hour: int, hours: int) -> None:
+        record = {"launch": "00000001", "task": task, "rank": 0, "shard": 0, "outcome": "done"}
+        record |= {"scheduler_id": scheduler_id, "started": 3600 * first_hour, "seconds": 3600 * hours}
+        self.attempts["a"].append(record | {"pid": len(self.attempts["a"])})
+
+    def bill(self, *, after: float = 0) -> dict[str, Any]:
+        self.now += after
+        trackers = {name: UsageTracker(folder) for name, folder in folders_of(str(self.run)).items()}
+        for name, tracker in trackers.items():
+            tracker.update(self.attempts[name], alive=False)
+        return bill.make_bill(str(self.run), records.refresh_records(str(self.run)), trackers) or {}
+
+
+@pytest.fixture
+def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Lab:
+    made = Lab(tmp_path / "run")
+    jobs = tuple(
+        Job(name=name, entry="entries.upper", sharding=Sharding(mode="count", count=2)) for name in "ab"
+    )
+    recipe = Recipe(name="r", inputs={}, jobs=jobs)
+    write_run(recipe, str(made.run), lay_out(recipe, str(made.run)))
+    monkeypatch.setenv("PATH", str(tmp_path))  # no real client of SLURM is found
+    monkeypatch.setattr(accounting, "run_client", made.answer)
+    monkeypatch.setattr(accounting.SlurmAccounting, "is_installed", lambda self: True)
+    for module in (records, bill):
+        monkeypatch.setattr(module, "time", SimpleNamespace(time=lambda: made.now))
+    return made
+
+
+def test_requeues_gates_and_accounts_are_billed(lab: Lab) -> None:
+    lab.submit("a", 1, NODE)
+    lab.submit("gate", 2, NODE)
+    lab.account("1", 1, "REQUEUED")
+    lab.account("1", 2)
+    lab.account("2", 1, "CANCELLED by 0", "other|low")
+    lab.lines += [f"1|job-with-a-reused-id|COMPLETED|lab|normal|999|{TRES}", "a banner"]
+    record_prices(str(lab.run), Prices(core_hour=1, gpu_hour=10))
+    found = lab.bill()
+    assert {name: each["billing_hours"] for name, each in found["accounts"].items()} == {
+        "lab": 60,
+        "other": 10,
+    }
+    assert (found["core_hours"], found["gpu_hours"], found["cost"]) == (32, 8, 112)
+    assert (found["is_final"], found["is_estimate"]) == (True, False)
+    for text in (
+        CliRunner().invoke(app, ["status", str(lab.run)]).output,
+        Path(write_report(str(lab.run))).read_text(),
+    ):
+        assert "Account other: 10 billing-hours" in text
+        assert "controllers" in text
+
+
+def test_a_shared_allocation_is_billed_once(lab: Lab) -> None:
+    for job in "ab":
+        lab.submit(job, 1, NODE)
+    lab.account("1", 1)
+    assert [(line["jobs"], line["billing_hours"]) for line in lab.bill()["lines"]] == [(["a", "b"], 20)]
+
+
+def test_the_weights_of_the_site_apply_to_each_component(lab: Lab) -> None:
+    lab.submit("a", 1, Quote(site_weights={"node": 1}), Quote(site_weights={"node": 0.25}))
+    lab.account("1+0", 2)
+    lab.account("1+1", 2)
+    assert lab.bill()["billing_hours"] == 2.5
+
+
+@pytest.mark.parametrize("state", ["RUNNING", "REQUEUED", "NODE_FAIL"])
+def test_sacct_is_asked_rarely_and_only_about_open_jobs(lab: Lab, state: str) -> None:
+    assert not lab.bill()
+    lab.submit("a", 1, NODE)
+    lab.submit("b", 2, NODE)
+    lab.account("1", 1)
+    lab.account("2", 1, state)
+    for _ in range(10):
+        assert lab.bill(after=10)["as_of"]
+    assert lab.queries == ["--jobs=1,2", "--jobs=2"]
+    lab.account("2", 1)
+    assert lab.bill(after=100) == lab.bill(after=100)
+    assert len(lab.queries) == 3
+
+
+def test_a_copy_of_the_run_has_its_bill(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    lab.submit("a", 1, NODE)
+    lab.account("1", 1, "RUNNING")
+    before = lab.bill()
+    lab.run = shutil.copytree(lab.run, lab.run.with_name("copy"))
+    monkeypatch.setattr(accounting.SlurmAccounting, "is_installed", lambda self: False)
+    assert lab.bill(after=1000) == before
+    lab.work("1", 0, 0, 3)  # the job went on after the last query
+    assert (lab.bill()["billing_hours"], lab.bill()["is_estimate"], len(lab.queries)) == (60, True, 1)
+
+
+def test_without_accounting_the_bill_says_that_it_is_an_estimate(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lab.error = "Slurm accounting storage is disabled"
+    lab.submit("a", 1, NODE)
+    lab.submit("b", 2)  # by an earlier release
+    gate = lab.submit("gate", 3, NODE)
+    monkeypatch.setenv("SLURM_JOB_NAME", f"tokenmill-gate-{gate.name}-c0")
+    record_controller_start(str(lab.run))
+    (gate / "3.out").touch()
+    os.utime(gate / "started.json", (100, 100))
+    os.utime(gate / "3.out", (1900, 1900))
+    lab.work("1_0", 0, 0, 1)
+    lab.work("1_0", 1, 0, 2)  # on the same node
+    lab.work("1_1", 2, 0, 1)
+    lab.work("1_1", 2, 9, 1)  # after a wait in the queue
+    found = lab.bill()
+    assert [line["billing_hours"] for line in found["lines"]] == [80, 10]
+    assert "estimate" in bill_title(found)
+    notes = " ".join(bill_notes(lab.bill(after=1)))
+    assert lab.error in notes
+    assert "1 submission of unknown size" in notes
+    assert len(lab.queries) == 1
+
+
+@pytest.mark.parametrize("content", ["{", "[]", '{"submissions": {"x": 1}}'])
+def test_a_damaged_copy_is_fetched_again(lab: Lab, content: str) -> None:
+    lab.submit("a", 1, NODE)
+    lab.account("1", 1)
+    (lab.run / "billing.json").write_text(content)
+    assert lab.bill()["billing_hours"] == 20
+
+
+def test_a_damaged_receipt_is_named(lab: Lab) -> None:
+    folder = lab.submit("a", 1, NODE)
+    (folder / "receipt0.json").write_text("{")
+    assert (lab.bill()["num_unknown"], lab.queries) == (1, [])
+    assert str(folder) in lab.bill()["problem"]
+
+
+def test_a_reader_who_cannot_record_a_query_makes_none(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: Any) -> None:
+        raise StorageError("read-only file system")
+
+    lab.submit("a", 1, NODE)
+    monkeypatch.setattr(storage, "write_atomic", refuse)
+    assert "write" in lab.bill()["problem"]
+    assert not lab.queries
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_whole", "priority_flags", "expected"),
+    [
+        ("ntasks=3 cpus-per-task=2 mem-per-cpu=2048M", False, "", (6, 0, 6)),
+        ("ntasks=1 mem=1G", False, "", (1, 0, 0)),
+        ("ntasks=1 mem-per-cpu=1G", True, "", (8, 2, 26)),
+        ("ntasks=1 mem-per-cpu=1G", True, "FAIR_TREE,MAX_TRES", (8, 2, 20)),
+        ("ntasks=1 mem-per-cpu=1G qos=low", True, "MAX_TRES_GRES", (8, 2, 12)),
+        ("nodes=2 exclusive mem=0", False, "", (16, 4, 56)),
+        ("nodes=3 ntasks=6 gpus-per-task=a100:1", False, "", (6, 6, 63)),
+        ("nodes=2 gres=gpu:a100:2 cpus-per-gpu=3", False, "", (12, 4, 46)),
+    ],
+)
+@pytest.mark.usefixtures("lab")
+def test_an_hour_of_a_script(
+    flags: str, is_whole: bool, priority_flags: str, expected: tuple[int, ...]
+) -> None:
+    cluster = ClusterFacts()
+    vars(cluster).update(
+        config={"PriorityFlags": priority_flags, "AccountingStorageType": "accounting_storage/slurmdbd"},
+        partitions={"p": {"Default": "YES", "TRESBillingWeights": "CPU=0.5,Mem=.25G,GRES/gpu=10"}},
+    )
+    site = Site(
+        name="s", whole_nodes=is_whole, cores_per_node=8, gpus_per_node=2, memory_bytes_per_node=16 << 30
+    )
+    script = "".join(f"#SBATCH --{flag}\n" for flag in flags.split())
+    charge = quote_script(script, Resources(), site, cluster)[0].charge(3600)
+    assert (charge.core_hours, charge.gpu_hours, charge.billing_hours) == expected
+
+
+@pytest.mark.parametrize("weights", [{"gpu": 1}, {"cpu": "much"}, {"mem": "1X"}, {"node": float("nan")}])
+def test_bad_weights_are_refused(weights: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match="gres/gpu: 32"):
+        Site(name="s", billing_weights=weights)
+    with pytest.raises(ConfigError, match="not a billing weight"):
+        SiteSection(billing_weights=weights)
