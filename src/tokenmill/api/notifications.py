@@ -169,14 +169,19 @@ def _open_outboxes(
     return [Outbox(run_url, channel, redactor, warn) for channel in channels]
 
 
-def open_saved_outboxes(run_url: str, redactor: Redactor, warn: Callable[[str], None]) -> list["Outbox"]:
-    """Outboxes of the targets that a run has saved, and of its site's; ``warn`` names the unusable ones."""
-    site = Site(name="")
+def load_saved_site(run_url: str, warn: Callable[[str], None]) -> Site:
+    """Return the site of a run; an empty one if it has none, or after a warning if that is unusable."""
     if site_file := read_placement(run_url, PlacementOptions()).site:
         try:
-            site = recipes.load_site(site_file)
+            return recipes.load_site(site_file)
         except TokenmillError as error:
             warn(f"no notification of the site's targets: {' '.join(str(error).split())}")
+    return Site(name="")
+
+
+def open_saved_outboxes(run_url: str, redactor: Redactor, warn: Callable[[str], None]) -> list["Outbox"]:
+    """Outboxes of the targets that a run has saved, and of its site's; ``warn`` names the unusable ones."""
+    site = load_saved_site(run_url, warn)
     targets = load_notify_options(run_url, NotifyOptions()).notify or ()
     return _open_outboxes(run_url, _open_channels(targets, site, warn), redactor, warn)
 

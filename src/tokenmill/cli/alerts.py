@@ -7,15 +7,16 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import storage
-from tokenmill.api.notifications import Warnings, open_saved_outboxes
+from tokenmill.api.notifications import Warnings, load_saved_site, open_saved_outboxes
 from tokenmill.api.placement import redactor_of
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.events import Event
 from tokenmill.executors.run_state import read_run
+from tokenmill.executors.waiting.unattended import check_queue
 from tokenmill.html.units import moment
 from tokenmill.operations.alerts.log import EventLog, event_line
-from tokenmill.operations.alerts.relay import Relay
+from tokenmill.operations.alerts.relay import Relay, warning_on_error
 
 __all__ = ["alerts"]
 
@@ -25,7 +26,7 @@ def alerts(
     run_dir: RunArgument,
     send: Annotated[
         bool,
-        typer.Option("--send", help="Check disk and steps, and send the unsent events to the run's targets."),
+        typer.Option("--send", help="Check disk, steps and queue; send unsent events to the run's targets."),
     ] = False,
     *,
     output: Output,
@@ -38,6 +39,9 @@ def alerts(
     redactor = redactor_of(run_url)
     warn = Warnings(redactor)
     outboxes = open_saved_outboxes(run_url, redactor, warn)
+    if send:
+        with warning_on_error(warn, "the queue is not checked"):
+            check_queue(run_url, load_saved_site(run_url, warn).long_wait_seconds)
     events = Relay(run_url, outboxes, warn).run_once() if send else EventLog(run_url, warn).poll()
     unsent = [(outbox.name, outbox.unsent(events)) for outbox in outboxes]
     rows = [

@@ -32,6 +32,11 @@ __all__ = [
     "task_command",
 ]
 
+STOPPED_MARK = "stopped"
+"""File in a launch's folder: it ends with exit code 0 although work is left, so no child may wait for it."""
+PREEMPTIBLE_MARK = "preemptible"
+"""File in an array's launch folder: its tasks may end as preempted although they have done all the work."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Launch:

@@ -5,12 +5,14 @@ The same code runs in every executor. Only this module and ``environment`` read 
 
 import argparse
 import atexit
+import contextlib
 import gc
 import logging
 import os
 import re
 import signal
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -19,6 +21,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import tokenmill
+from tokenmill import storage
+from tokenmill.child_python import python_command
 from tokenmill.environment import variable, variables
 from tokenmill.errors import GangError, TokenmillError, VersionError
 from tokenmill.executors import secrets
@@ -29,7 +33,7 @@ from tokenmill.executors.frozen.packages import check_packages
 from tokenmill.executors.frozen.versions import check_code, code_digest, read_driver_version
 from tokenmill.executors.gangs.gang import work_gang
 from tokenmill.executors.job import Shard
-from tokenmill.executors.launch import is_queued
+from tokenmill.executors.launch import PREEMPTIBLE_MARK, is_queued
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.secrets.declared import run_redactor
 from tokenmill.executors.secrets.streams import hide_in_streams
@@ -266,10 +270,21 @@ def check_version(folder: JobFolder) -> None:
 
 def _exit_code(folder: JobFolder, launch: str, stop: Stop) -> int:
     if folder.finish(launch):
+        _release_children(folder, launch)
         return EXIT_DONE
     if folder.quarantined():
         return EXIT_FAILED
     return EXIT_STOPPED if not stop.leaves(0.0) else EXIT_DONE
+
+
+def _release_children(folder: JobFolder, launch: str) -> None:
+    """Keep SLURM from cancelling the jobs behind a complete array if it counts a task as preempted."""
+    if launch not in variable("SLURM_JOB_NAME"):
+        return
+    module = "tokenmill.executors.backends.slurm.obstacles.dependents"
+    with contextlib.suppress(OSError):  # there is no mark, or another task has taken it
+        storage.local_path(folder.at("submissions", launch, PREEMPTIBLE_MARK)).unlink()
+        subprocess.run(python_command("-m", module), check=False)
 
 
 def watch_parent(parent: int, action: Callable[[], None]) -> None:

@@ -172,8 +172,11 @@ class TestRealSlurm(Contract):
         thread = disturb(tmp_path / "run", {2: preempt})
         run_recipe(recipe_of(text_folder, [2]), str(tmp_path / "run"), SlurmExecutor(site("low")))
         thread.join()
-        assert names(tmp_path / "run") == [("s0r0", "stopped"), ("s0r0", "done")]
-        assert launches(tmp_path / "run") == 2
+        version = subprocess.run(["sinfo", "--version"], capture_output=True, text=True, check=True).stdout
+        # Since 24.05 a job that ends within its GraceTime counts as preempted, and SLURM requeues it.
+        second, num_launches = ("s0r1", 1) if version.split()[1] >= "24.05" else ("s0r0", 2)
+        assert names(tmp_path / "run") == [("s0r0", "stopped"), (second, "done")]
+        assert launches(tmp_path / "run") == num_launches
 
 
 def test_other_executors_have_no_use_for_segments(text_folder: Path, tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from tokenmill.config import unknown
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.capabilities import RunsControllers
 from tokenmill.executors.launch import Executor
+from tokenmill.executors.waiting.unattended import report_obstacles
 
 __all__ = ["check_kind", "hand_over", "leave_gate", "with_standby"]
 
@@ -48,13 +49,17 @@ def hand_over(run_url: str, kind: str, executor: Executor) -> str:
         SubmissionError: the scheduler refused, or does not answer.
     """
     assert isinstance(executor, RunsControllers), "check_kind has refused others"
-    return executor.hand_over(run_url, kind)
+    job_id = executor.hand_over(run_url, kind)
+    report_obstacles(run_url)
+    return job_id
 
 
 def leave_gate(run_url: str, executor: Executor) -> str:
     """Queue a gate behind a detached run, unless it has one; return what the user can expect."""
     if isinstance(executor, RunsControllers):
-        return executor.leave_gate(run_url)
+        outlook = executor.leave_gate(run_url)
+        report_obstacles(run_url)
+        return outlook
     return (
         f"warning: this run will NOT continue after a failure, since the executor {executor.name} cannot "
         f"queue a driver. Then type: tokenmill resume {shlex.quote(run_url)} --detach"

@@ -48,6 +48,7 @@ from tokenmill.executors.graph import Node, lay_out, refuse_foreign
 from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.latest import refresh_latest, show_latest
 from tokenmill.executors.launch import (
+    STOPPED_MARK,
     ChoosesNodes,
     Executor,
     Launch,
@@ -366,8 +367,10 @@ class Driver:
         for parent in node.parents:
             if parent in self._complete:
                 continue
-            launched = any(launch.token in live for launch in self._progress[parent].launches)
+            launched = [launch for launch in self._progress[parent].launches if launch.token in live]
             if not (self.executor.queues and launched):
+                return False
+            if self._scheduler and storage.exists(storage.join(launched[-1].url, STOPPED_MARK)):
                 return False
         return True
 

@@ -68,21 +68,16 @@ def classify_losses(
     """
     counts: dict[str, int] = {}
     failed: set[int] = set()
-    places: set[tuple[str, str]] = set()
     of_launch = read_records(folder.recent_attempts(launch), folder.launch_number)
     for record in of_launch:
         if record.outcome == "running":
             kind = mark_lost(folder, record.stored, ends.get(str(record.stored.get("scheduler_id")), ""))
             counts[kind] = counts.get(kind, 0) + 1
-            places.add((kind, record.host))
         elif record.outcome == "lost" and "packing" in folder.intent(launch):
             counts[record.kind] = counts.get(record.kind, 0) + 1
         # A gang's supervisor or a pool of workers may have classified attempts already.
         if record.outcome in ("running", "error", "lost"):
             failed.add(record.shard)
-    if folder.job.layout == "array" and is_queued(folder, launch):
-        for kind, host in sorted(places):
-            report_loss(folder, launch, kind, host)
     if failed - folder.done():
         _blame_nodes(folder, launch, of_launch)
     if folder.job.layout == "gang" and is_queued(folder, launch):
@@ -152,6 +147,8 @@ def mark_lost(folder: JobFolder, record: Mapping[str, Any], reported: str) -> st
     on_shard = heartbeat if heartbeat is not None and heartbeat["shard"] == record["shard"] else None
     seconds = 0.0 if on_shard is None else on_shard["seconds"]
     folder.write_attempt(as_lost({**record, "seconds": seconds}, kind))
+    if folder.job.layout == "array" and is_queued(folder, record["launch"]):  # a gang reports its restart
+        report_loss(folder, record["launch"], kind, record["host"])
     return kind
 
 

@@ -20,6 +20,7 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.record.files import has_manifest
 from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.training_status import training_status_url
+from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.html.units import duration, size
 from tokenmill.operations.goodput import Attempt, AttemptHistory
 
@@ -126,6 +127,8 @@ class RunChecks:
         ]
         seconds = self._silent_seconds(folder.url, urls, (last.name, last.outcome, launch, status.updated))
         if seconds < _stall_seconds(folder, attempts, is_running=is_running):
+            return None
+        if WaitEpisode(self._run_url, folder.job.name).is_suspended():  # that has an alert of its own
             return None
         state = (
             f"attempt {last.name} has recorded no end"

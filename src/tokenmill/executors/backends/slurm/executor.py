@@ -23,6 +23,7 @@ from tokenmill.executors.backends.slurm.client import MAX_JOB_COUNT, cancel_jobs
 from tokenmill.executors.backends.slurm.container_faults import check_last_start, image_error
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.mounts import host_view
+from tokenmill.executors.backends.slurm.obstacles.dependents import mark_preemptible
 from tokenmill.executors.backends.slurm.obstacles.history import was_started
 from tokenmill.executors.backends.slurm.queue_access import SlurmQueue
 from tokenmill.executors.backends.slurm.queue_view import QueueView
@@ -274,6 +275,7 @@ class SlurmExecutor(SlurmQueue):
         chunks, job_id = chunks_of(launch, self.max_array_size), ""
         self.code.record(launch)
         record_intent(self._fitted(launch), SlurmExecutor.name, self.cluster_name)
+        mark_preemptible(launch, self.site, self._cluster)
         for chunk in chunks:
             try:
                 job_id = self._submit(launch, chunk, job_id if chunk.segment else "")

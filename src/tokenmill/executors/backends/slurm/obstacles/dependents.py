@@ -9,24 +9,32 @@ An array task runs this module as a program, since workers do not import the SLU
 import logging
 import re
 
+from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import OWN_JOBS, run_client
+from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.backends.slurm.shape import find_partitions
+from tokenmill.executors.launch import PREEMPTIBLE_MARK, Launch
+from tokenmill.executors.sites.site import Site
 
 __all__: list[str] = []
 
 _log = logging.getLogger("tokenmill.worker")
 
 
-def withdraw_dependents(job_id: str) -> bool:
+def withdraw_dependents(job_id: str, mark_url: str = "") -> bool:
     """Cancel the jobs that a failure of this one would cancel; return whether it may then exit with 0.
 
-    A child that is submitted in the instant before that exit finds no inputs, and is submitted again.
+    The file ``mark_url`` keeps the driver from queueing further ones. A child that it submits in that very
+    instant finds no inputs, and is submitted again.
     """
     try:
         # SLURM may requeue a preempted job, and its children then keep their place.
         if re.search(r"\bPreemptTime=\d", run_client(["scontrol", "show", "job", job_id])):
             return False
+        if mark_url:
+            storage.write_atomic(mark_url, b"")
         dependents = _find_dependents(job_id)
         if any(not name.startswith("tokenmill-") for name, _ in dependents.values()):
             return False
@@ -36,6 +44,14 @@ def withdraw_dependents(job_id: str) -> bool:
         _log.warning("this stop counts as a failure at SLURM: %s: %s", error.what, error.got)
         return False
     return True
+
+
+def mark_preemptible(launch: Launch, site: Site, cluster: ClusterFacts) -> None:
+    """Ask the task that completes an array to call ``release_dependents``, if its partition preempts jobs."""
+    names = find_partitions(launch.asked, site, cluster).split(",")
+    modes = " ".join(cluster.partitions.get(name, {}).get("PreemptMode", "") for name in names)
+    if launch.folder.job.layout == "array" and re.search("CANCEL|REQUEUE", modes):
+        storage.write_atomic(storage.join(launch.url, PREEMPTIBLE_MARK), b"")
 
 
 def release_dependents(job_id: str) -> None:

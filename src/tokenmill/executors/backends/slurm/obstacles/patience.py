@@ -4,23 +4,20 @@ A controller that submits its successor has minutes left, and a partition may be
 requeues its own job: that is no submission, and works in a drained partition and with a full queue.
 """
 
-import contextlib
-import subprocess
 import time
 from collections.abc import Callable
 
-from tokenmill.child_python import python_command
 from tokenmill.environment import variable
 from tokenmill.errors import QueueFullError, SubmissionError
 from tokenmill.executors.backends.slurm.client import run_client
 from tokenmill.executors.submissions import controllers_of, warn_once
 from tokenmill.executors.waiting.episodes import WaitEpisode, refusal_pause_seconds
+from tokenmill.executors.waiting.unattended import send_alerts
 
 __all__: list[str] = []
 
 _REQUEUE_REFUSALS = 2
 """Refusals after which a controller requeues itself; more would outlast the notice of its time limit."""
-_SEND_SECONDS = 20.0
 
 
 def submit_patiently(
@@ -40,7 +37,7 @@ def submit_patiently(
             may_pass = waits_for_room if isinstance(error, QueueFullError) else error.tag == "may_pass"
             if not (may_pass and episode.tolerates(error)):
                 episode.give_up(error)
-                _send_alerts(run_url)
+                send_alerts(run_url)
                 raise
             warn_once(episode.read_refusal() or error.got)
         else:
@@ -48,7 +45,7 @@ def submit_patiently(
             return job_id
         num_refusals += 1
         if num_refusals == 1:
-            _send_alerts(run_url)
+            send_alerts(run_url)
         if num_refusals >= _REQUEUE_REFUSALS:
             _requeue_own_job(run_url)
         time.sleep(refusal_pause_seconds(num_refusals, poll_seconds))
@@ -62,11 +59,3 @@ def _requeue_own_job(run_url: str) -> None:
         run_client(["scontrol", "requeue", variable("SLURM_JOB_ID")])
     except SubmissionError as error:
         warn_once(f"the controller cannot requeue itself, and tries until its time limit: {error.got}")
-
-
-def _send_alerts(run_url: str) -> None:
-    """Deliver the run's events, since the driver that would do so has ended."""
-    command = python_command("-m", "tokenmill.cli", "alerts", run_url, "--send", "--quiet")
-    nowhere = subprocess.DEVNULL
-    with contextlib.suppress(OSError, subprocess.TimeoutExpired):  # the next driver sends what is left
-        subprocess.run(command, stdin=nowhere, stdout=nowhere, timeout=_SEND_SECONDS, check=False)

@@ -22,6 +22,7 @@ from tokenmill.errors import SubmissionError, TokenmillError
 from tokenmill.executors import worker
 from tokenmill.executors.attempt import TaskPosition, attempt_name
 from tokenmill.executors.backends.slurm.client import run_client
+from tokenmill.executors.backends.slurm.obstacles.dependents import withdraw_dependents
 from tokenmill.executors.backends.slurm.queued import update_exclusions
 from tokenmill.executors.backends.slurm.states import reports_out_of_memory
 from tokenmill.executors.backends.slurm.supervisor.allocation import (
@@ -40,6 +41,7 @@ from tokenmill.executors.evidence.records import (
     since_progress,
 )
 from tokenmill.executors.failures import is_outage
+from tokenmill.executors.launch import STOPPED_MARK
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.nodes.blame import (
     judge_attempt,
@@ -102,6 +104,7 @@ class _Supervisor:
         self._began = time.monotonic()
         self._deadline = float("inf")
         self._is_signalled = False
+        self._has_saved = False
         self._process: subprocess.Popen[bytes] | None = None
         self._allocation = Allocation(variable("SLURM_JOB_ID"), lambda: self._is_signalled)
         self._output = Path(
@@ -129,7 +132,14 @@ class _Supervisor:
         finally:
             self._watch.finish()
             self._host_watch.close()
-        return code
+        return worker.EXIT_DONE if self._has_saved and self._may_end_well() else code
+
+    def _may_end_well(self) -> bool:
+        """Prepare for exit code 0 after an orderly stop, which would else be FAILED; False if that fails."""
+        if self._is_signalled or self._options.launch not in variable("SLURM_JOB_NAME"):
+            return False  # SLURM is ending the job, or the allocation is not this launch's own
+        mark_url = "" if self._later_segments() else storage.join(self._url, STOPPED_MARK)
+        return withdraw_dependents(self._allocation.job_id, mark_url)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         self._is_signalled = True
@@ -278,6 +288,7 @@ class _Supervisor:
             )
             return None
         report_stop(self._folder, self._attempt)
+        self._has_saved = True
         return worker.EXIT_STOPPED
 
     def _judge(self, attempt: str, end: StepEnd, records: Sequence[dict[str, object]]) -> Verdict:

@@ -1,0 +1,51 @@
+"""Alerts of a run without a driver: whoever passes by polls its queue once, and sends what is new."""
+
+import contextlib
+import math
+import subprocess
+
+from tokenmill.child_python import python_command
+from tokenmill.executors.events import count_events
+from tokenmill.executors.run_state import driver_of, folders_of, queue_of
+from tokenmill.executors.waiting.episodes import WaitEpisode
+from tokenmill.executors.waiting.reasons import find_wait_reason
+
+__all__: list[str] = []
+
+_SEND_SECONDS = 20.0
+
+
+def check_queue(run_url: str, long_wait_seconds: float) -> None:
+    """Record why the jobs and controllers of a run wait, unless it has a driver to do so."""
+    if driver_of(run_url) is not None:
+        return
+    queue = queue_of(run_url)
+    if not queue.submissions:
+        return
+    tokens = {name: folder.launch_order()[-1:] for name, folder in folders_of(run_url).items()}
+    tokens[""] = [token for token, each in queue.submissions.items() if each.is_controller]
+    for name, own in tokens.items():
+        episode = WaitEpisode(run_url, name)
+        jobs = [job for token in own for job in queue.jobs(token) or ()]
+        if not jobs or episode.read_refusal():  # only a submission ends a refusal
+            continue
+        if reason := find_wait_reason(jobs):
+            episode.note_wait(reason, long_wait_seconds)
+        else:
+            episode.end()
+
+
+def report_obstacles(run_url: str) -> None:
+    """Send alerts for the obstacles that a driver leaves behind; the next driver may wait behind them."""
+    num_before = count_events(run_url)["obstacle"]
+    check_queue(run_url, math.inf)
+    if count_events(run_url)["obstacle"] > num_before:
+        send_alerts(run_url)
+
+
+def send_alerts(run_url: str) -> None:
+    """Deliver the run's unsent events, as far as this host reaches the targets."""
+    command = python_command("-m", "tokenmill.cli", "alerts", run_url, "--send", "--quiet")
+    nowhere = subprocess.DEVNULL
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):  # the next driver sends what is left
+        subprocess.run(command, stdin=nowhere, stdout=nowhere, timeout=_SEND_SECONDS, check=False)
