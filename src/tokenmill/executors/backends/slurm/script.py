@@ -14,10 +14,18 @@ import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from tokenmill.child_python import python_command
 from tokenmill.environment import NETWORK_INTERFACE
+from tokenmill.executors.backends.slurm.packing.arithmetic import Packing, read_packing
+from tokenmill.executors.backends.slurm.packing.command import (
+    POOL_MODULE,
+    pool_flags,
+    pool_options,
+    pool_step,
+)
 from tokenmill.executors.frozen.snapshot import code_lines
 from tokenmill.executors.job import GangPart, Resources
 from tokenmill.executors.launch import Launch
@@ -71,21 +79,24 @@ class LaunchChunk:
     """Index in a gang's chain of submissions."""
     is_single: bool = False
     """One task as a plain job, on a cluster without arrays."""
+    packing: Packing | None = None
+    """Of a packed launch, whose array tasks are SLURM jobs of many workers."""
+    pool: GangPart | None = None
+    """The request of such a job, with a rank for the pool of each node."""
 
 
-def chunks_of(launch: Launch, max_array_size: int) -> list[LaunchChunk]:
+def chunks_of(launch: Launch, max_array_size: int, packing: Packing | None = None) -> list[LaunchChunk]:
     """Cut a launch into arrays of at most ``max_array_size`` tasks with indices from 0, or into segments."""
     if launch.folder.job.layout == "gang":
         segments = range(launch.folder.job.resources.segments)
         return [LaunchChunk(number=k, first_task=0, num_tasks=launch.num_tasks, segment=k) for k in segments]
-    if not max_array_size:
-        return [
-            LaunchChunk(number=k, first_task=k, num_tasks=1, is_single=True) for k in range(launch.num_tasks)
-        ]
-    starts = range(0, launch.num_tasks, max_array_size)
+    packing = packing or read_packing(launch.folder.intent(launch.token))
+    num_jobs = packing.num_jobs if packing else launch.num_tasks
+    size = max_array_size or 1
+    chunk = partial(LaunchChunk, is_single=not max_array_size, packing=packing)
     return [
-        LaunchChunk(number=number, first_task=start, num_tasks=min(max_array_size, launch.num_tasks - start))
-        for number, start in enumerate(starts)
+        chunk(number=number, first_task=start, num_tasks=min(size, num_jobs - start))
+        for number, start in enumerate(range(0, num_jobs, size))
     ]
 
 
@@ -115,7 +126,7 @@ def batch_script(
         snapshot: path of the run's frozen code, if it has any.
     """
     gang = launch.folder.job.layout == "gang"
-    first, *others = parts_of(launch.asked)
+    first, *others = (chunk.pool,) if chunk.pool else parts_of(launch.asked)
     minutes = max(1, -(-launch.asked.time_seconds // 60))
     command = _command(launch, chunk, site, view)
     whole_site = site
@@ -124,6 +135,8 @@ def batch_script(
     own = part_flags({**flags, "time": str(minutes)}, first if gang else replace(first, ranks=1), site)
     if gang:
         own |= _shape_flags(launch.asked) or _whole_node_flags(first, site)
+    if chunk.pool:
+        own = pool_flags(own, chunk.pool)
     header: Flags = {name: flags[name] for name in ("open-mode", "output", "signal")}  # sites cannot unset
     header["job-name"] = job_name(launch, chunk)
     if not gang:
@@ -149,7 +162,7 @@ def _flags(
     gang = launch.folder.job.layout == "gang"
     output = f"chunk{chunk.number}.{'%j' if gang or chunk.is_single else '%A_%a'}.out"
     # without srun the batch shell becomes the worker, or its runtime; else the step is signalled
-    notice = notice_signal(site.container) if gang or _starts_with_srun(site) else "B:USR1"
+    notice = notice_signal(site.container) if gang or _has_step(chunk, site) else "B:USR1"
     flags: dict[str, Any] = {
         "comment": f"{NAME_PREFIX}:{launch.token}",
         "export": exported(site),
@@ -207,21 +220,26 @@ def _command(launch: Launch, chunk: LaunchChunk, whole_site: Site, view: HostVie
     site = whole_site.for_job(launch.asked)
     python = site.container.python if site.container else site.python
     options = view.python_options if view else ()
+    module = POOL_MODULE if chunk.packing else "tokenmill.executors.worker"
+    first_task = chunk.first_task * (chunk.packing.workers_per_job if chunk.packing else 1)
     words = [
-        *python_command("-u", *options, "-m", "tokenmill.executors.worker", python=python),
+        *python_command("-u", *options, "-m", module, python=python),
         *("--job-folder", launch.folder.url, "--launch", launch.token),
-        *("--first-task", str(chunk.first_task), "--num-tasks", str(launch.num_tasks)),
+        *("--first-task", str(first_task), "--num-tasks", str(launch.num_tasks)),
         *("--signal-seconds", str(site.signal_seconds)),
         *(("--code", view.code) if view and view.code else ()),
+        *(pool_options(chunk.packing, is_array=not chunk.is_single) if chunk.packing else ()),
     ]
     parts = parts_of(launch.asked)
     if launch.folder.job.layout == "gang":
         words += ["--segment", str(chunk.segment)]
         srun = shlex.join(srun_words(parts, whole_site, words, view, launch.asked.section))
         return "\n".join([*gpu_lines(parts, site), *_supervised(srun, launch, chunk, site)])
-    if _starts_with_srun(site):
-        task = replace(parts[0], ranks=1)
-        return "exec " + shlex.join(srun_words([task], replace(site, srun_args=()), words, view))
+    if _has_step(chunk, site):
+        step = srun_words(
+            [chunk.pool or replace(parts[0], ranks=1)], replace(site, srun_args=()), words, view
+        )
+        return "exec " + shlex.join(pool_step(step, chunk.pool) if chunk.pool else step)
     return "exec " + shlex.join([*_container_words(parts[0], site, view), *words])
 
 
@@ -245,7 +263,10 @@ def _supervised(srun: str, launch: Launch, chunk: LaunchChunk, site: Site) -> li
     return [f"{has_module} 2>/dev/null && {command}", f"echo {shlex.quote(note)}", f"exec {srun}"]
 
 
-def _starts_with_srun(site: Site) -> bool:
+def _has_step(chunk: LaunchChunk, site: Site) -> bool:
+    """Whether the script of an array needs ``srun``."""
+    if chunk.pool and chunk.pool.ranks > 1:
+        return True
     return site.container is not None and site.container.starts_with_srun
 
 

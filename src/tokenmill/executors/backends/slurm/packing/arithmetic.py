@@ -146,8 +146,8 @@ class PackingRules:
 
     def pack(self, resources: Resources, num_workers: int) -> Packing | None:
         """Return the packing of a launch; None if each worker is to be a SLURM job."""
-        is_beyond_array = num_workers > self.max_tasks and self.node.count_workers(resources) > 0
-        if is_beyond_array or self._is_worth_packing(resources, num_workers):
+        fits = self.node.cores and self.node.count_workers(resources)
+        if (fits and num_workers > self.max_tasks) or self._is_worth_packing(resources, num_workers):
             return self._divide(resources, num_workers)
         return None
 

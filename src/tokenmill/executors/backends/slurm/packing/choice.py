@@ -1,0 +1,170 @@
+"""The packing of a launch on a given cluster, and what each of its pools asks for."""
+
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+
+from tokenmill.errors import SubmissionError
+from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, count_gpus, fitted
+from tokenmill.executors.backends.slurm.packing.arithmetic import (
+    NodeSize,
+    Packing,
+    PackingRules,
+    read_packing,
+)
+from tokenmill.executors.backends.slurm.packing.command import POOL_MODULE
+from tokenmill.executors.backends.slurm.packing.nodes import count_nodes, node_size, without_reserved
+from tokenmill.executors.backends.slurm.script import LaunchChunk, flags_of, part_flags, parts_of
+from tokenmill.executors.frozen.launches import LaunchCode
+from tokenmill.executors.job import GangPart, Resources
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.sites.billing import GPU, parse_tres
+from tokenmill.executors.sites.flags import Flags
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.submissions import warn_once
+
+__all__: list[str] = []
+
+
+def count_tasks(site: Site, cluster: ClusterFacts, resources: Resources, num_shards: int) -> int:
+    """Return the workers of an array's launch, which may exceed ``max_tasks`` if they are packed."""
+    wanted = resources.tasks_for(num_shards)
+    if wanted <= 1 or site.for_job(resources).packing == "never":
+        return min(wanted, site.max_tasks)
+    cluster = _if_answering(cluster)
+    return find_rules(site, cluster, resources).count_tasks(
+        _size_worker(site, cluster, resources), num_shards
+    )
+
+
+def choose_packing(launch: Launch, site: Site, cluster: ClusterFacts, code: LaunchCode) -> Packing | None:
+    """Return the recorded packing of a launch, or choose one; None if each task is a SLURM job."""
+    job = launch.folder.job
+    if intent := launch.folder.intent(launch.token):
+        return read_packing(intent)
+    if job.layout == "gang" or site.for_job(launch.asked).packing == "never":
+        return None
+    rules = find_rules(site, cluster, launch.asked)
+    worker = _size_worker(site, cluster, launch.asked)
+    if launch.num_tasks > 1 and (
+        rules.is_forced or rules.node.is_whole or rules.max_running < launch.num_tasks
+    ):
+        _warn_of_single_workers(launch, worker, rules.node, site)
+    packing = rules.pack(worker, launch.num_tasks)
+    if packing and not code.has_module(launch, POOL_MODULE):
+        warn_once(
+            f"job {job.name} takes a SLURM job for each worker, since the run's frozen code cannot fill a "
+            "node; resume with --update-code to change that"
+        )
+        return None
+    return packing
+
+
+def with_pool(chunk: LaunchChunk, resources: Resources, site: Site, cluster: ClusterFacts) -> LaunchChunk:
+    """Return a chunk with the request of its pools, if it is packed."""
+    if chunk.packing is None:
+        return chunk
+    worker = _size_worker(site, cluster, resources)
+    count = chunk.packing.workers_per_node
+    pool = GangPart(
+        ranks=chunk.packing.nodes_per_job,
+        cpus=count * max(1, worker.cpus),
+        gpus=count * worker.gpus,
+        memory_bytes=count * worker.memory_bytes,
+    )
+    node = find_rules(site, cluster, resources).node
+    if node.is_whole:  # all of it is billed, so the workers may as well use it
+        pool = replace(pool, cpus=node.cores, memory_bytes=node.memory_bytes or pool.memory_bytes)
+    return replace(chunk, pool=pool)
+
+
+def find_rules(site: Site, cluster: ClusterFacts, resources: Resources) -> PackingRules:
+    """Return the rules for packing a job, from its section of the site and the user's limits."""
+    site = site.for_job(resources)
+    flags = part_flags({}, parts_of(resources)[0], site)
+    place = [str(flags.get(name, "")) for name in ("partition", "account", "qos")]
+    user = cluster.user_limits(*place)
+    rules = PackingRules(
+        node=node_size(site, cluster, resources),
+        is_forced=site.packing == "always",
+        max_tasks=site.max_tasks,
+        max_running=min(site.max_jobs or math.inf, user.max_jobs),
+        max_queued=user.max_submit,
+    )
+    if not (rules.is_forced or rules.node.is_whole or min(rules.max_running, rules.max_queued) < math.inf):
+        return rules
+    node = without_reserved(rules.node, site, cluster, resources)
+    own_flags = flags_of(site, has_gpus=resources.gpus > 0)
+    per_node = [{each.tres: each.value} for each in user.select("node")]
+    for tres in (*per_node, user.tres_per_job, {GPU: _count_flagged_gpus(own_flags) or math.inf}):
+        node = _shrink(node, tres)
+    memory = cluster.limits(*place)
+    max_bytes = min(memory.memory_bytes, memory.memory_per_cpu_bytes * max(1, node.cores))
+    if memory.has_memory:
+        node = _shrink(node, {"mem": max_bytes / MEGABYTE})
+    num_nodes = count_nodes(site, cluster, resources).total() or math.inf
+    used = node if resources.gpus else replace(node, gpus=0)
+    # A job that needs most of a partition would wait for every node that is down or has a long job.
+    per_job = min(_count_allowed_nodes(used, user.tres_per_job), num_nodes / 2)
+    return replace(
+        rules,
+        node=node,
+        max_nodes=_round_down(min(num_nodes, _count_allowed_nodes(used, user.tres_per_user))),
+        max_nodes_per_job=1 if own_flags.get("gpus") else _round_down(per_job),  # --gpus is a job's total
+    )
+
+
+def _size_worker(site: Site, cluster: ClusterFacts, resources: Resources) -> Resources:
+    """Return the cores and memory that a worker would have as a SLURM job of its own."""
+    worker = fitted(resources, site, cluster)
+    flags = flags_of(site.for_job(resources), has_gpus=resources.gpus > 0)
+    if str(flags.get("cpus-per-task")).isdigit():
+        worker = replace(worker, cpus=int(flags["cpus-per-task"]))
+    for name, times in (("mem", 1), ("mem-per-cpu", worker.cpus), ("mem-per-gpu", worker.gpus)):
+        if megabytes := times * parse_tres(f"mem={flags.get(name, '')}").get("mem", 0):
+            worker = replace(worker, memory_bytes=int(megabytes * MEGABYTE))
+    return worker
+
+
+def _count_flagged_gpus(flags: Flags) -> int:
+    """Return the GPUs of a node that a site's flags ask for in place of ours; 0 if they name none."""
+    named = [f"gpu:{flags.get(name)}" for name in ("gpus", "gpus-per-node", "gpus-per-task")]
+    return max(map(count_gpus, [*named, str(flags.get("gres", ""))]))
+
+
+def _shrink(node: NodeSize, tres: Mapping[str, float]) -> NodeSize:
+    return replace(
+        node,
+        cores=int(min(node.cores, tres.get("cpu", math.inf))),
+        memory_bytes=int(min(node.memory_bytes, MEGABYTE * tres.get("mem", math.inf))),
+        gpus=int(min(node.gpus, tres.get(GPU, math.inf))),
+    )
+
+
+def _count_allowed_nodes(node: NodeSize, tres: Mapping[str, float]) -> float:
+    sizes = {"node": 1, "cpu": node.cores, "mem": node.memory_bytes / MEGABYTE, GPU: node.gpus}
+    return min(tres.get(name, math.inf) / size for name, size in sizes.items() if size)
+
+
+def _round_down(num_nodes: float) -> float:
+    return num_nodes if num_nodes == math.inf else max(1, int(num_nodes))
+
+
+def _if_answering(cluster: ClusterFacts) -> ClusterFacts:
+    """Return the facts, or blank ones while SLURM is away, whose empty answers they would otherwise keep."""
+    try:
+        _ = cluster.config
+    except SubmissionError:
+        cluster = ClusterFacts()
+        cluster.partitions = {}
+        cluster.node_types = []
+    return cluster
+
+
+def _warn_of_single_workers(launch: Launch, worker: Resources, node: NodeSize, site: Site) -> None:
+    what = f"job {launch.folder.job.name} runs only one worker on a node"
+    if not node.cores or (worker.gpus and not node.gpus):
+        key = "gpus_per_node" if node.cores else "cores_per_node"
+        warn_once(f"{what}, since the size of the nodes is not known: write {key}: N in site {site.name}")
+    elif node.count_workers(worker) <= 1 < node.count_workers(launch.asked):
+        warn_once(f"{what}: the flags mem and cpus-per-task of site {site.name} count for each; remove them")

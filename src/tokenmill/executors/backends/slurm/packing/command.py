@@ -1,0 +1,44 @@
+"""The parts of a batch script that start pools in place of workers."""
+
+from collections.abc import Sequence
+
+from tokenmill.executors.backends.slurm.packing.arithmetic import Packing
+from tokenmill.executors.job import GangPart
+from tokenmill.executors.sites.flags import Flags
+
+__all__: list[str] = []
+
+POOL_MODULE = "tokenmill.executors.backends.slurm.packing.pool"
+
+
+def pool_options(packing: Packing, *, is_array: bool) -> list[str]:
+    """Return the options that a pool takes beyond those of a worker."""
+    options = ["--workers", str(packing.workers_per_node), "--nodes-per-job", str(packing.nodes_per_job)]
+    return [*options, "--array"] if is_array else options
+
+
+def pool_flags(flags: Flags, pool: GangPart) -> Flags:
+    """Return a job's flags with one pool on each node; what the site has removed stays away."""
+    flags = flags | {"nodes": str(pool.ranks), "ntasks": str(pool.ranks), "ntasks-per-node": "1"}
+    if "cpus-per-task" in flags:
+        flags["cpus-per-task"] = str(pool.cpus)
+    # On a whole node SLURM multiplies --mem-per-cpu by all its CPUs, also those that were not asked for.
+    if flags.pop("mem-per-cpu", "") or flags.get("mem", "0") != "0":
+        flags["mem"] = f"{max(1, pool.memory_bytes // 2**20)}M"
+    if pool.ranks > 1:
+        flags["no-kill"] = True
+    return flags
+
+
+def pool_step(srun: Sequence[str], pool: GangPart) -> list[str]:
+    """Return the ``srun`` command of a gang as that of pools, which outlive each other and a failed node."""
+    words = []
+    for word in srun:
+        if word == "--kill-on-bad-exit=1":
+            # Without --wait=0 a cluster's WaitTime would end the step soon after its first pool.
+            words += ["--kill-on-bad-exit=0", "--no-kill", "--wait=0"]
+        elif word.startswith("--cpus-per-task="):
+            words.append(f"--cpus-per-task={pool.cpus}")
+        else:
+            words.append(word)
+    return words
