@@ -91,7 +91,8 @@ def warn_if_detached(telling: NotifyOptions, executor: Executor) -> None:
             "with --detach no driver keeps the file of --prometheus current; use --controller job, or let "
             "cron run `tokenmill status RUN --prometheus FILE`"
         )
-    if telling.notify or site_of(executor).notify:
+    site = site_of(executor)
+    if (telling.notify or site.notify) and site.nodes_can_submit:  # else no job sends any
         _warn(
             "with --detach notifications are sent from compute nodes; if those do not reach the targets, let "
             "cron run `tokenmill alerts RUN --send --quiet` on a login host"

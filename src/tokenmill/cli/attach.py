@@ -11,7 +11,7 @@ import typer
 
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.queue import Queue
-from tokenmill.executors.backends.queues import queue_access
+from tokenmill.executors.backends.queues import on_route, queue_access
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import find_shard, folders_of
 from tokenmill.operations.attach import (
@@ -56,8 +56,12 @@ def attach(
 def _open_shell(folder: JobFolder, attempt: Mapping[str, Any], output: Output) -> None:
     """Open a shell in an attempt's allocation; without a terminal only print the command."""
     scheduler_id = slurm_task(folder, attempt)
-    answer = queue_access().query_job_ids(scheduler_id)
+    route = folder.intent(attempt["launch"]).get("route", "")
+    with on_route(route):
+        answer = queue_access().query_job_ids(scheduler_id)
     argv = shell_command(raw_job_id(scheduler_id, answer), attempt)
+    if route:
+        argv.insert(1, f"--clusters={route}")
     line = shlex.join(argv)
     output.show({"command": argv}, lambda: print(line, flush=True), quiet=line)
     if sys.stdin.isatty() and not (output.json or output.quiet):

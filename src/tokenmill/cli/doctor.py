@@ -7,7 +7,7 @@ import socket
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
 
@@ -21,14 +21,16 @@ from tokenmill.cli.command import Output, SetOption, command
 from tokenmill.config import Override, parse_overrides
 from tokenmill.doctor.diagnosis import Diagnosis, diagnose
 from tokenmill.doctor.evidence import Evidence, read_evidence
-from tokenmill.doctor.gang_size import gang_size
+from tokenmill.doctor.gang_size import GangSize, gang_size
 from tokenmill.doctor.hardware import hardware_text
 from tokenmill.doctor.page import doctor_page
+from tokenmill.doctor.submission import judge_trial, with_trial
 from tokenmill.doctor.tables import kernel_table, main_tables
 from tokenmill.errors import JobError, SubmissionError
 from tokenmill.executors.backends.capabilities import HasSite
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.graph import lay_out
@@ -37,6 +39,7 @@ from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.executors.run_state import JobStatus
+from tokenmill.executors.sites.site import Site
 from tokenmill.html import units
 from tokenmill.operations.progress import progress
 from tokenmill.operations.tables import print_heading, print_table
@@ -73,15 +76,14 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
     placement = PlacementOptions(executor="slurm" if options.site else "processes", site=options.site)
     executor = make_executor(placement, run_dir, only_look=options.dry_run)
     site = executor.site if isinstance(executor, HasSite) else None
-    size = gang_size(
-        site,
-        ClusterFacts(),
-        num_nodes=options.nodes,
-        gpus=options.gpus_per_node,
-        ranks=options.ranks_per_node,
-    )
-    if site:
-        executor = SlurmExecutor(size.spread(site), only_look=options.dry_run)
+    named = [each for each in parse_overrides(overrides) if each.path[-1] == "section"]
+    section = str(named[-1].value) if named else ""
+    size = _find_size(site, section, options)
+    trial = storage.join(run_dir, f"sbatch-refused-{started:.0f}.txt")
+    if isinstance(executor, SlurmExecutor):
+        site = executor.site.for_kind(has_gpus=size.has_gpus, section=section)
+        gang_site = with_trial(size.spread(site), executor.fitted_site, trial)
+        executor = SlurmExecutor(gang_site, only_look=options.dry_run)
     own = [Override.from_value(f"jobs.doctor.resources.{key}", n) for key, n in size.resources().items()]
     own.append(Override.from_value("jobs.doctor.config.started", str(started)))
     recipe = recipes.load_recipe("doctor", [*own, *parse_overrides(overrides)])
@@ -94,6 +96,7 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
         recipes.check_packages(recipe)
     evidence = _examine(with_secrets(recipe, executor), run_dir, executor, placement, output)
     diagnosis = diagnose(evidence, site.name if site else socket.gethostname(), site, _known_hardware())
+    diagnosis = replace(diagnosis, findings=[*diagnosis.findings, *judge_trial(trial)])
     facts = {
         "run folder": run_dir,
         "started": units.moment(started),
@@ -102,6 +105,19 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
     _report(diagnosis, options, facts, output)
     if diagnosis.num_faults:
         raise typer.Exit(1)
+
+
+def _find_size(site: Site | None, section: str, options: DoctorOptions) -> GangSize:
+    wants_gpus = options.gpus_per_node != 0 and not options.ranks_per_node
+    place = site.for_kind(has_gpus=wants_gpus, section=section) if site else None
+    with on_cluster(place.cluster if place else ""):
+        return gang_size(
+            place,
+            ClusterFacts(),
+            num_nodes=options.nodes,
+            gpus=options.gpus_per_node,
+            ranks=options.ranks_per_node,
+        )
 
 
 def _examine(

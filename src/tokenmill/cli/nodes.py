@@ -9,10 +9,10 @@ from typing import Annotated
 import typer
 
 from tokenmill import storage
-from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, site_of
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.queues import queue_access
+from tokenmill.executors.backends.queues import on_route, queue_access
 from tokenmill.executors.launch import ChoosesNodes, launches_of
 from tokenmill.executors.nodes.blame import lift_suspicion
 from tokenmill.executors.nodes.exclusions import (
@@ -80,7 +80,10 @@ def _change(run_url: str, exclude: str, clear: str, placement: PlacementOptions)
     before = excluded_nodes(run_url)
     added = expand_hostlist(exclude)
     cleared = before if clear == "all" else expand_hostlist(clear)
-    known = queue_access().list_nodes() if added else set()
+    known: set[str] = set()
+    for route in site_of(executor).clusters if added else ():
+        with on_route(route):
+            known |= queue_access().list_nodes()
     for node in added:
         check_node_name(node)
         if known and node not in known:

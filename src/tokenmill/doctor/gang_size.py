@@ -45,7 +45,8 @@ class GangSize:
 
 
 def _gpu_nodes(site: Site, cluster: ClusterFacts) -> list[Fields]:
-    named = flags_of(site, has_gpus=True).get("partition") or site.gpu_partition or site.partition
+    site = site.for_kind(has_gpus=True)
+    named = flags_of(site, has_gpus=True).get("partition") or site.partition
     partitions = (str(named) or cluster.default_partition).split(",")
     return [
         each
@@ -55,7 +56,7 @@ def _gpu_nodes(site: Site, cluster: ClusterFacts) -> list[Fields]:
 
 
 def _gpus_per_node(site: Site, nodes: list[Fields], given: int | None) -> int:
-    """As given, else as the site's flags ask for, else as the smallest node with GPUs has."""
+    """As given, else as the site's flags or gpus_per_node say, else as the smallest node with GPUs has."""
     flags = flags_of(site, has_gpus=True)
     asked = count_gpus(str(flags.get("gres", ""))) or count_gpus(f"gpu:{flags.get('gpus-per-node', '')}")
     if asked and given and given > asked:
@@ -67,7 +68,7 @@ def _gpus_per_node(site: Site, nodes: list[Fields], given: int | None) -> int:
             fix=f"leave it out, or change the flags of site {site.name}",
         )
     found = min((count_gpus(each["gres"], site.gpu_type) for each in nodes), default=0)
-    return (asked or found) if given is None else given
+    return (asked or site.gpus_per_node or found) if given is None else given
 
 
 def gang_size(
@@ -99,6 +100,10 @@ def gang_size(
         return GangSize(num_nodes=num_nodes, ranks_per_node=ranks, has_gpus=False)
     cpus = [int(each["cpus"]) // gpus for each in nodes if each["cpus"].isdecimal()]
     memory = [int(each["memory"]) * MEGABYTE // gpus for each in nodes if each["memory"].isdecimal()]
+    if site.cores_per_node:
+        cpus = [site.cores_per_node // gpus]
+    if site.memory_bytes_per_node:
+        memory = [site.memory_bytes_per_node // gpus]
     return GangSize(
         num_nodes=num_nodes,
         ranks_per_node=gpus,

@@ -42,6 +42,8 @@ class Submission:
     """Of a controller: job or gate."""
     is_standby: bool = False
     """Whether it is a controller that starts only if another one fails."""
+    route: str = ""
+    """The site's ``cluster``, which queries have to name; empty if it went to the local cluster."""
 
     def __str__(self) -> str:
         return f"launch {self.token} of {self.owner}" + (
@@ -98,6 +100,7 @@ def _recorded(token: str, intent: Mapping[str, Any], url: str, *, is_controller:
         owner=owner,
         cluster=intent.get("cluster", ""),
         is_controller=is_controller,
+        route=intent.get("route", ""),
         kind=intent.get("kind", ""),
         is_standby=intent.get("is_standby", False),
     )

@@ -1,16 +1,25 @@
 """A first site file, generated from a cluster's SLURM configuration."""
 
+import contextlib
+import grp
 import json
 import math
+import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.environment import variable
+from tokenmill.executors.backends.slurm.limits import ClusterFacts, count_gpus
+from tokenmill.executors.backends.slurm.packing.nodes import count_nodes, node_size
+from tokenmill.executors.backends.slurm.placement.access import Charge, find_default_account, list_charges
+from tokenmill.executors.job import Resources
 from tokenmill.executors.sites.site import Site
 
 __all__ = ["site_text"]
 
+_Setting = tuple[str, Any, str]
+"""Key, value and comment."""
 _SHARE_OF_SUBMISSIONS = 0.5
 """Share of a user's job limit for one launch; the rest is for downstream jobs."""
 
@@ -20,8 +29,40 @@ def site_text(cluster: ClusterFacts) -> str:
     config = cluster.config
     lines = [f"# Cluster {config.get('ClusterName')}, SLURM {config.get('SLURM_VERSION')}. Its partitions:"]
     lines += [f"#   {name}: {_describe(cluster, name)}" for name in cluster.partitions]
-    lines += [f"{key}: {json.dumps(value)}  # {note}" for key, value, note in _settings(cluster)]
+    lines += [f"# NOT SEEN: {gap}" for gap in _list_gaps(cluster)]
+    partitions = _choose_partitions(cluster)
+    lines += map(_format, _settings(cluster, partitions))
+    for key, partition in partitions.items():
+        if settings := [
+            *_charge_settings(cluster, partitions, key),
+            *_node_settings(cluster, partition, key),
+        ]:
+            lines += [f"{key}:  # for partition {partition}", *(f"  {_format(each)}" for each in settings)]
     return "\n".join([*lines, "setup: []  # shell lines before every task, such as module load cuda", ""])
+
+
+def _format(setting: _Setting) -> str:
+    key, value, note = setting
+    return f"{key}: {json.dumps(value)}  # {note}"
+
+
+def _list_gaps(cluster: ClusterFacts) -> Iterator[str]:
+    """Yield what SLURM has not shown, each with the keys that the user has to write instead."""
+    private = cluster.config.get("PrivateData", "none")
+    cause = "" if private == "none" else f" (PrivateData={private})"
+    if not cluster.partitions:
+        yield f"scontrol shows no partitions{cause}. Write partition and gpu_partition."
+    if not cluster.nodes:
+        yield f"sinfo shows no nodes{cause}. Write cores_per_node, memory_bytes_per_node and gpus_per_node."
+    elif not any(count_gpus(each["gres"]) for each in cluster.nodes):
+        yield "sinfo shows no GPUs. If there are some, write partition and gpus_per_node under gpu_jobs."
+    elif not any(_gpu_types(cluster, name) for name in _list_usable(cluster)):
+        yield "a partition with GPUs that is up and takes your accounts. Write gpu_partition."
+    if cluster.config.get("AccountingStorageEnforce", "none") != "none" and not cluster.associations:
+        yield f"sacctmgr shows no account of yours{cause}. Write account and qos."
+    if cluster.config.get("JobSubmitPlugins", "") not in ("", "(null)"):
+        yield "the rules of the centre's JobSubmitPlugins. Its guide may demand a constraint or flags."
+    yield "whether nodes can submit jobs. `tokenmill doctor --site NAME` tries it."
 
 
 def _gpu_types(cluster: ClusterFacts, partition: str) -> set[str]:
@@ -44,26 +85,108 @@ def _describe(cluster: ClusterFacts, name: str) -> str:
     return ", ".join(notes)
 
 
-def _settings(cluster: ClusterFacts) -> Iterator[tuple[str, Any, str]]:
-    """Key, value and comment."""
-    accounts = sorted({each["account"] for each in cluster.associations})
-    usable = [
-        name
-        for name, each in cluster.partitions.items()
-        if each.get("State") == "UP" and {"ALL", *accounts} & {*each.get("AllowAccounts", "ALL").split(",")}
-    ]
-    partition = cluster.default_partition or next(iter(usable), "")
-    yield "partition", partition, "for jobs without GPUs"
+def _list_usable(cluster: ClusterFacts) -> list[str]:
+    """Return the partitions that are up and take the user's jobs, the default first."""
+    groups = {"ALL"}
+    for number in {os.getgid(), *os.getgroups()}:
+        with contextlib.suppress(KeyError):
+            groups.add(grp.getgrgid(number).gr_name)
+    usable = []
+    for name, each in cluster.partitions.items():
+        is_open = each.get("AllowAccounts", "ALL") == "ALL" or name == cluster.default_partition
+        has_account = bool(list_charges(cluster, name)) if cluster.associations else is_open
+        if (
+            each.get("State") == "UP"
+            and has_account
+            and groups & {*each.get("AllowGroups", "ALL").split(",")}
+        ):
+            usable.append(name)
+    return sorted(
+        usable, key=lambda name: (name != cluster.default_partition, bool(_gpu_types(cluster, name)))
+    )
+
+
+def _is_whole(cluster: ClusterFacts, partition: str) -> bool:
+    return node_size(Site(name="", partition=partition), cluster, Resources()).is_whole
+
+
+def _choose_partitions(cluster: ClusterFacts) -> dict[str, str]:
+    """Return the partition of each section that the cluster has one for."""
+    usable = _list_usable(cluster)
+    partition = next(iter(usable), cluster.default_partition)
+    if not partition:
+        return {}
+    chosen = {"cpu_jobs": partition}
     if with_gpus := [name for name in usable if _gpu_types(cluster, name)]:
-        chosen = min(with_gpus, key=lambda name: ("gpu" not in name, name != partition))
+        chosen["gpu_jobs"] = min(with_gpus, key=lambda name: ("gpu" not in name, name != partition))
+    shared = [name for name in usable if not _is_whole(cluster, name)]
+    if shared and _is_whole(cluster, partition):
+        chosen["controllers"] = min(
+            shared, key=lambda name: (name in with_gpus, -cluster.limits(name).seconds)
+        )
+    return chosen
+
+
+def _choose_charges(cluster: ClusterFacts, partitions: Mapping[str, str]) -> dict[str, Charge]:
+    """Return the account and QOS of each section: the user's defaults, if its partition takes them."""
+    chosen = {}
+    for key, partition in partitions.items():
+        charges = list_charges(cluster, partition)
+        takes_all = {each.account for each in charges} == {each["account"] for each in cluster.associations}
+        chosen[key] = charges[0] if charges else Charge("", "")
+        if takes_all and not find_default_account(cluster):  # a guess could spend another project's hours
+            chosen[key] = chosen[key]._replace(account="")
+    return chosen
+
+
+def _charge_settings(cluster: ClusterFacts, partitions: Mapping[str, str], key: str) -> Iterator[_Setting]:
+    """Yield the account and QOS for the top of the file if all sections agree, else for the section ``key``."""
+    chosen = _choose_charges(cluster, partitions)
+    is_common = len(set(chosen.values())) == 1
+    if not cluster.associations or not chosen or is_common == bool(key):
+        return
+    key = key or "cpu_jobs"
+    charges = list_charges(cluster, partitions[key])
+    accounts = ", ".join(sorted({each.account for each in charges}))
+    qualities = ", ".join(
+        sorted({each.qos for each in charges if chosen[key].account in ("", each.account)} - {""})
+    )
+    yield "account", chosen[key].account, f"of {accounts}; empty: your default"
+    yield "qos", chosen[key].qos, f"of {qualities}; empty: your default"
+
+
+def _node_settings(cluster: ClusterFacts, partition: str, key: str) -> Iterator[_Setting]:
+    """Yield a section's nodes, so that a plan away from the cluster knows them too."""
+    if key == "controllers":
+        yield "partition", partition, "its nodes are shared, and a controller needs one core"
+        yield "whole_nodes", False, "unlike those of CPU jobs"
+        return
+    if _is_whole(cluster, partition):
+        yield "whole_nodes", True, "a job gets whole nodes, whatever it asks for"
+    has_gpus = key == "gpu_jobs"
+    sizes = count_nodes(Site(name="", partition=partition), cluster, Resources(gpus=int(has_gpus)))
+    for name in ("cores", "memory_bytes", "gpus") if has_gpus else ("cores", "memory_bytes"):
+        values = sorted({getattr(size, name) for size in sizes})
+        if len(values) > 1:
+            yield f"{name}_per_node", 0, f"0: ask SLURM, since its nodes have {values[0]} to {values[-1]}"
+        elif any(values):
+            yield f"{name}_per_node", values[0], "0: ask SLURM"
+
+
+def _settings(cluster: ClusterFacts, partitions: Mapping[str, str]) -> Iterator[_Setting]:
+    """Yield the settings at the top of the file."""
+    if name := variable("SLURM_CLUSTERS"):
+        yield "cluster", name, "from SLURM_CLUSTERS"
+    partition = partitions.get("cpu_jobs", "")
+    yield "partition", partition, "for jobs without GPUs"
+    if chosen := partitions.get("gpu_jobs"):
+        with_gpus = [name for name in _list_usable(cluster) if _gpu_types(cluster, name)]
         gpu_types = sorted(_gpu_types(cluster, chosen))
         yield "gpu_partition", chosen, f"of {', '.join(with_gpus)}"
         yield "gpu_type", "" if gpu_types[1:] else gpu_types[0], "empty: any"
-    if accounts:
-        yield "account", "" if accounts[1:] else accounts[0], f"of {', '.join(accounts)}; empty: your default"
-        qualities = sorted({name for each in cluster.associations for name in each["qos"].split(",")})
-        yield "qos", "", f"of {', '.join(qualities)}; empty: your default"
-    if (jobs := cluster.policy(partition, "", "")[1]) < math.inf:
+    yield from _charge_settings(cluster, partitions, "")
+    charge = _choose_charges(cluster, partitions).get("cpu_jobs", Charge("", ""))
+    if (jobs := cluster.policy(partition, *charge)[1]) < math.inf:
         tasks = min(Site.max_tasks, math.ceil(_SHARE_OF_SUBMISSIONS * jobs))
         yield "max_tasks", tasks, f"you may queue {jobs} jobs, array tasks included"
     elif (arrays := cluster.array_size()) and not arrays[0]:

@@ -1,9 +1,13 @@
 """The way to a scheduler's queue for code that is not part of a back end."""
 
 from collections.abc import Callable, Iterable, Sequence, Set
+from contextlib import AbstractContextManager
 from typing import Protocol, runtime_checkable
 
 from tokenmill.executors.backends.slurm.billing.accounting import SlurmAccounting
+from tokenmill.executors.backends.slurm.placement.clusters import (
+    on_cluster,
+)
 from tokenmill.executors.backends.slurm.queue_access import SlurmQueue
 from tokenmill.executors.submissions import STATUS_SECONDS, QueueAnswer, Submission
 
@@ -35,6 +39,11 @@ class ReachesQueue(Protocol):
 def accounting_access(timeout_seconds: float | None = None) -> SlurmAccounting:
     """Return the accounting of the submissions that run folders record."""
     return SlurmAccounting(timeout_seconds)
+
+
+def on_route(route: str) -> AbstractContextManager[None]:
+    """Send the block's calls of ``ReachesQueue`` to the cluster that ``Submission.route`` names."""
+    return on_cluster(route)
 
 
 def queue_access(executor: object = None) -> ReachesQueue:

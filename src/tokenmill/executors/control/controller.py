@@ -16,7 +16,7 @@ import shlex
 
 from tokenmill.config import unknown
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.capabilities import RunsControllers
+from tokenmill.executors.backends.capabilities import HasSite, RunsControllers
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.waiting.unattended import report_obstacles
 
@@ -40,6 +40,17 @@ def check_kind(kind: str, executor: Executor) -> None:
             expected="--executor slurm, or an executor with the methods of RunsControllers",
             got=f"--executor {executor.name}",
         )
+    if kind != "process" and not nodes_can_submit(executor):
+        raise ConfigError(
+            "a controller submits jobs from a compute node, but the site has nodes_can_submit: false",
+            where=f"--controller {kind}",
+            fix="leave out --controller and --detach, and keep the command running on a login node, as in tmux",
+        )
+
+
+def nodes_can_submit(executor: Executor) -> bool:
+    """Return False if the executor's site says that its compute nodes cannot submit jobs."""
+    return not isinstance(executor, HasSite) or executor.site.nodes_can_submit
 
 
 def hand_over(run_url: str, kind: str, executor: Executor) -> str:

@@ -16,8 +16,14 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
+from tokenmill.environment import variable
 from tokenmill.errors import QueueFullError, SubmissionError
 from tokenmill.executors.backends.slurm.obstacles.history import was_taken
+from tokenmill.executors.backends.slurm.placement.clusters import (
+    current_cluster,
+    with_cluster,
+    without_heading,
+)
 from tokenmill.executors.submissions import warn_once
 from tokenmill.executors.waiting.reasons import FULL_QUEUE, find_wait_cause
 from tokenmill.executors.worker import environment, variables
@@ -155,9 +161,10 @@ def _for_sbatch(shell: Mapping[str, str], script: str, named: Collection[str] = 
 
 
 def _without_options(shell: Mapping[str, str]) -> dict[str, str]:
-    return {
-        name: value for name, value in shell.items() if name in _CONNECTION or not name.startswith(_OPTIONS)
-    }
+    kept = set(_CONNECTION)
+    if current_cluster():  # the variable would override a script
+        kept.remove("SLURM_CLUSTERS")
+    return {name: value for name, value in shell.items() if name in kept or not name.startswith(_OPTIONS)}
 
 
 def _parse_job_id(answer: str) -> str:
@@ -210,7 +217,7 @@ def run_client(
     seconds = timeout_seconds or COMMAND_SECONDS
     try:
         done = subprocess.run(
-            list(command),
+            with_cluster(command),
             capture_output=True,
             text=True,
             timeout=seconds,
@@ -230,7 +237,23 @@ def run_client(
             fix="see with sinfo whether the cluster answers; for a local one, source its env.sh first",
             tag="no_answer" if _NO_ANSWER.search(done.stderr) else "",
         )
-    return done.stdout
+    return without_heading(done.stdout)
+
+
+def trial_command(flags: Mapping[str, str | bool]) -> list[str]:
+    """The command that asks whether SLURM would take a job with these flags, and queues nothing."""
+    words = [f"--{name}" if value is True else f"--{name}={value}" for name, value in flags.items()]
+    return ["sbatch", "--test-only", *words, "--wrap=true"]
+
+
+def find_refusal(flags: Mapping[str, str | bool]) -> str:
+    """The message with which sbatch would refuse a job with these flags; empty if it would take it."""
+    defaults = {name: variable(f"SBATCH_{name.upper()}") for name in _DEFAULTS}
+    try:
+        run_client(trial_command({name: value for name, value in {**defaults, **flags}.items() if value}))
+    except SubmissionError as error:
+        return error.got or error.what
+    return ""
 
 
 def read_config(timeout_seconds: float | None = None) -> dict[str, str]:

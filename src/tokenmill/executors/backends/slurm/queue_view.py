@@ -13,6 +13,9 @@ from functools import cached_property
 
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import OWN_JOBS, read_config, run_client
+from tokenmill.executors.backends.slurm.placement.clusters import (
+    on_cluster,
+)
 from tokenmill.executors.submissions import STATUS_SECONDS, QueuedJob, Submission
 from tokenmill.object_store.sharing import user_name
 
@@ -40,7 +43,7 @@ class QueueView:
     Args:
         submissions: returns those to ask for.
         timeout_seconds: of each query.
-        config: returns the cluster's configuration; by default ``scontrol`` is asked, if a job is missing.
+        config: returns the current cluster's settings; by default ``scontrol`` is asked, if a job is missing.
     """
 
     def __init__(
@@ -52,6 +55,7 @@ class QueueView:
         self._read_submissions = submissions
         self._timeout_seconds = timeout_seconds
         self._read_config = config or (lambda: read_config(timeout_seconds))
+        self._configs: dict[str, Mapping[str, str] | None] = {}
         self._shared: QueueView | None = None
 
     @cached_property
@@ -65,34 +69,38 @@ class QueueView:
         if self._shared:
             return self._shared.listed
         command = [*jobs_command(self.submissions.values()), "--format=%j|%i|%u|%T|%P|%r"]
+        lines: list[str] = []
         try:
-            answer = run_client(command, timeout_seconds=self._timeout_seconds)
+            for route in sorted({each.route for each in self.submissions.values()}) or [""]:
+                with on_cluster(route):
+                    lines += run_client(command, timeout_seconds=self._timeout_seconds).splitlines()
         except SubmissionError:
             return None
         jobs = defaultdict(list)
-        for line in answer.splitlines():
+        for line in dict.fromkeys(lines):  # a route may name the local cluster
             fields = line.strip().split("|", 5)
             if len(fields) == len(QueuedJob._fields) and fields[0].startswith("tokenmill-"):
                 jobs[fields[0].split("-")[-2]].append(QueuedJob(*fields))
         return dict(jobs)
 
-    @cached_property
-    def _config(self) -> Mapping[str, str] | None:
+    def _config(self, route: str) -> Mapping[str, str] | None:
         if self._shared:
-            return self._shared._config
-        try:
-            return self._read_config()
-        except SubmissionError:
-            return None
+            return self._shared._config(route)
+        if route not in self._configs:
+            self._configs[route] = None
+            with on_cluster(route), contextlib.suppress(SubmissionError):
+                self._configs[route] = self._read_config()
+        return self._configs[route]
 
     def is_visible(self, submission: Submission) -> bool:
         """Whether this queue would list a submission; one without a recorded cluster is taken to be here."""
         is_own = submission.owner == user_name(os.getuid())
         if is_own and not submission.cluster:
             return True
-        if self._config is None or submission.cluster not in ("", self._config.get("ClusterName")):
+        config = self._config(submission.route)
+        if config is None or submission.cluster not in ("", config.get("ClusterName")):
             return False
-        is_private = "jobs" in self._config.get("PrivateData", "").lower()
+        is_private = "jobs" in config.get("PrivateData", "").lower()
         return is_own or (_is_account(submission.owner) and not is_private)
 
     def jobs(self, token: str) -> list[QueuedJob] | None:

@@ -1,0 +1,157 @@
+"""The accounts and QOS that a partition takes, and the refusal of others before anything is queued.
+
+See AllowAccounts, AllowQos and EnforcePartLimits in slurm.conf(5). A centre's plugins may rewrite a request,
+so a fault that the settings suggest is put to ``sbatch --test-only`` before it stops a run.
+"""
+
+import re
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from tokenmill.environment import variable
+from tokenmill.errors import ConfigError
+from tokenmill.executors.backends.slurm.client import find_refusal
+from tokenmill.executors.backends.slurm.limits import ClusterFacts, Fields
+from tokenmill.executors.backends.slurm.placement.clusters import current_cluster
+from tokenmill.executors.backends.slurm.script import part_flags, part_sites, parts_of
+from tokenmill.executors.job import GangPart, Job
+from tokenmill.executors.sites.flags import Flags
+from tokenmill.executors.sites.site import Site
+
+__all__: list[str] = []
+
+
+class Charge(NamedTuple):
+    """An account and a QOS; an empty one is the default."""
+
+    account: str
+    qos: str
+
+
+def find_default_account(cluster: ClusterFacts) -> str:
+    """Return the user's default account; empty if SLURM does not show it."""
+    accounts = {each["account"] for each in cluster.associations}
+    if len(accounts) > 1:
+        accounts = {each["Account"] for each in cluster.usage if each.get("DefAssoc") == "Yes"}
+    return accounts.pop() if len(accounts) == 1 else ""
+
+
+def list_charges(cluster: ClusterFacts, partition: str) -> list[Charge]:
+    """Return the user's accounts and QOS that a partition takes, the defaults first."""
+    default = find_default_account(cluster)
+    rows = sorted(cluster.associations, key=lambda row: (row["account"] != default, row["account"]))
+    charges = [Charge(row["account"], qos) for row in rows for qos in ["", *row["qos"].split(",")]]
+    return [each for each in dict.fromkeys(charges) if not _find_fault(cluster, partition, each)]
+
+
+def _find_fault(cluster: ClusterFacts, partition: str, charge: Charge) -> str:
+    """Return why a partition does not take a charge; empty if it does, or if SLURM shows too little."""
+    settings = cluster.partitions[partition]
+    account = charge.account.lower() or find_default_account(cluster)
+    qos = charge.qos.lower()
+    if account and (rule := _find_ban(settings, "Accounts", _list_lineage(cluster, account))):
+        return f"account {account} may not use partition {partition}, which has {rule}"
+    if account and cluster.associations:
+        rows = {row["partition"]: row for row in cluster.associations if row["account"] == account}
+        row = rows.get(partition) or rows.get("")
+        if row is None:
+            return f"you have no association with account {account} in partition {partition}"
+        # Without a default, SLURM takes the only QOS that is allowed, or else "normal".
+        qos = qos or row["defaultqos"] or ("normal" if "," in row["qos"] else row["qos"])
+        is_enforced = re.search("qos|all", cluster.config.get("AccountingStorageEnforce", ""))
+        if is_enforced and qos not in row["qos"].split(","):
+            return f"account {account} may not use QOS {qos}"
+    if qos and (rule := _find_ban(settings, "Qos", [qos])):
+        return f"QOS {qos} may not use partition {partition}, which has {rule}"
+    return ""
+
+
+def _find_ban(settings: Fields, kind: str, names: Sequence[str]) -> str:
+    """Return the partition's setting that keeps these names out; an allow list overrides a deny list."""
+    allowed = settings.get(f"Allow{kind}", "ALL")
+    if allowed != "ALL":
+        return "" if set(names) & set(allowed.lower().split(",")) else f"Allow{kind}={allowed}"
+    denied = settings.get(f"Deny{kind}", "")
+    return f"Deny{kind}={denied}" if set(names) & set(denied.lower().split(",")) else ""
+
+
+def _list_lineage(cluster: ClusterFacts, account: str) -> list[str]:
+    """Return an account and the visible accounts above it, whose rights it has in SLURM after 22.05."""
+    if cluster.config.get("SLURM_VERSION", "") < "23":
+        return [account]
+    parents = {each["Account"]: each["ParentAccount"] for each in cluster.usage if each.get("ParentAccount")}
+    lineage = [account]
+    while lineage[-1] in parents:
+        lineage.append(parents.pop(lineage[-1]))
+    return lineage
+
+
+def check_access(jobs: Sequence[Job], site: Site, cluster: ClusterFacts) -> None:
+    """Raise ``ConfigError`` if one of the current cluster's jobs may not run where its section puts it."""
+    checked: set[str] = set()
+    for job in jobs:
+        parts = parts_of(job.resources)
+        for part, place in zip(parts, part_sites(parts, site, job.resources.section), strict=True):
+            key = "gpu_jobs" if part.gpus else "cpu_jobs"
+            if place.cluster != current_cluster():
+                raise ConfigError(
+                    "the parts of a gang would run on different clusters",
+                    where=f"job {job.name}, site {site.name}",
+                    fix="give the site a section with one cluster and partition, "
+                    f"then --set jobs.{job.name}.resources.section=NAME",
+                )
+            if f"{key} {job.resources.section}" not in checked:
+                checked.add(f"{key} {job.resources.section}")
+                if job.resources.section:
+                    key = f"sections.{job.resources.section}"
+                _check_place(part.gpus, place, cluster, f"job {job.name}", key)
+    # Without values of their own, controllers go where CPU jobs do; a run of GPU jobs may need neither.
+    controller = site.for_controller()
+    if site.controllers.given() and site.nodes_can_submit and controller.cluster == current_cluster():
+        _check_place(0, controller, cluster, "the run's controllers", "controllers")
+
+
+def trial_flags(site: Site, gpus: int = 0) -> Flags:
+    """Return the flags of a small job in a flat site's place, for ``sbatch --test-only``."""
+    return part_flags({"nodes": "1", "time": "5"}, GangPart(ranks=1, gpus=gpus, memory_bytes=10**9), site)
+
+
+def _check_place(gpus: int, site: Site, cluster: ClusterFacts, subject: str, key: str) -> None:
+    flags = trial_flags(site, gpus)
+    named, account, qos = (
+        str(flags.get(name) or variable(f"SBATCH_{name.upper()}")) for name in ("partition", "account", "qos")
+    )
+    partitions = [
+        name for name in (named or cluster.default_partition).split(",") if name in cluster.partitions
+    ]
+    faults = [_find_fault(cluster, name, Charge(account, qos)) for name in partitions]
+    if not faults or not all(faults):
+        return
+    refusal = find_refusal(flags)
+    is_confirmed = re.search("Invalid (account|qos)", refusal)
+    if not is_confirmed and not (named and _queues_in_vain(cluster, account)):
+        return
+    charges = list_charges(cluster, partitions[0])
+    if charges:
+        best = min(charges, key=lambda each: (each.account != account, each.qos != qos))
+        fix = f'write under {key} in the site: {{account: "{best.account}", qos: "{best.qos}"}}'
+    else:
+        fix = f"write another partition or account under {key}; `tokenmill site new --probe` lists yours"
+    accounts = ", ".join(dict.fromkeys(each.account for each in charges))
+    raise ConfigError(
+        faults[0],
+        where=f"site {site.name}, {subject}",
+        expected=f"one of your accounts for it: {accounts}" if accounts else "",
+        got=refusal,
+        fix=fix,
+    )
+
+
+def _queues_in_vain(cluster: ClusterFacts, account: str) -> bool:
+    """Whether sbatch accepts what a partition bans, and neither a plugin nor a hidden account lifts the ban."""
+    config = cluster.config
+    if any(config.get(name, "") not in ("", "(null)") for name in ("JobSubmitPlugins", "CliFilterPlugins")):
+        return False
+    lineage = _list_lineage(cluster, account.lower() or find_default_account(cluster))
+    is_known = config.get("SLURM_VERSION", "") < "23" or lineage[-1] == "root"
+    return is_known and config.get("EnforcePartLimits") == "NO"
