@@ -166,6 +166,14 @@ class Scheduler(Protocol):
 
 
 @runtime_checkable
+class PacksWorkers(Protocol):
+    """A further method of an executor whose limit on tasks depends on how many of them fit on a node."""
+
+    def count_tasks(self, resources: Resources, num_shards: int) -> int:
+        """Tasks of an array's launch for so many shards; it is asked in place of ``num_tasks``."""
+
+
+@runtime_checkable
 class ChoosesNodes(Protocol):
     """Further methods of an executor that can keep tasks away from nodes."""
 
@@ -181,10 +189,13 @@ def new_token() -> str:
     return os.urandom(4).hex()
 
 
-def record_intent(launch: Launch, executor: Executor | str, cluster: str = "") -> None:
+def record_intent(
+    launch: Launch, executor: Executor | str, cluster: str = "", details: Mapping[str, Any] | None = None
+) -> None:
     """Record a launch before it starts, with its owner and the name of its cluster.
 
-    An executor passes itself; its name alone is enough if it does not queue.
+    An executor passes itself; its name alone is enough if it does not queue. ``details`` are further keys
+    of the record, which only that executor reads.
     """
     value: dict[str, Any] = {
         "launch": launch.token,
@@ -199,6 +210,7 @@ def record_intent(launch: Launch, executor: Executor | str, cluster: str = "") -
         "exclude": list(launch.exclude),
         "epoch": launch.epoch,
         "done": len(launch.folder.done()),
+        **(details or {}),
     }
     if not isinstance(executor, str):
         value["queues"] = executor.queues

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 
 from tokenmill.executors.graph import Node
 from tokenmill.executors.job import Job, Resources
-from tokenmill.executors.launch import Executor, Scheduler
+from tokenmill.executors.launch import Executor, PacksWorkers, Scheduler
 from tokenmill.executors.ledger import JobFolder, input_files
 from tokenmill.executors.plan import count_shards, load_header
 from tokenmill.executors.planning.sizes import expected_shards, measured_input, sized_resources
@@ -114,6 +114,8 @@ def num_tasks_of(job: Job, num_shards: int, executor: Executor) -> int:
     """Return the number of tasks to launch for ``num_shards``; for a gang, its number of ranks."""
     if job.layout == "gang":
         return max(1, job.resources.tasks)
+    if isinstance(executor, PacksWorkers):
+        return max(1, executor.count_tasks(job.resources, num_shards))
     return max(1, executor.num_tasks(job.resources.tasks_for(num_shards)))
 
 

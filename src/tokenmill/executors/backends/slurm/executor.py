@@ -11,7 +11,7 @@ import logging
 import shutil
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import cached_property
 
 from tokenmill import storage
@@ -25,6 +25,8 @@ from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.mounts import host_view
 from tokenmill.executors.backends.slurm.obstacles.dependents import mark_preemptible
 from tokenmill.executors.backends.slurm.obstacles.history import was_started
+from tokenmill.executors.backends.slurm.packing import choice
+from tokenmill.executors.backends.slurm.packing.arithmetic import Packing
 from tokenmill.executors.backends.slurm.queue_access import SlurmQueue
 from tokenmill.executors.backends.slurm.queue_view import QueueView
 from tokenmill.executors.backends.slurm.queued import controller_nodes, nodes_of_partitions, update_exclusions
@@ -144,10 +146,16 @@ class SlurmExecutor(SlurmQueue):
         resources = limits.fitted(launch.asked, site, cluster)
         if job.layout == "gang":
             resources = with_shape(resources, job.name, site, cluster)
-        is_wide = job.layout == "gang" and launch.exclude
-        num_needed = count_needed_nodes(resources, site, cluster) if is_wide else 1
+        num_needed = self._count_nodes(launch, resources) if launch.exclude else 1
         exclude = self.affordable_exclusions(resources, launch.exclude, num_needed=num_needed)
         return replace(launch, resources=resources, exclude=exclude)
+
+    def _count_nodes(self, launch: Launch, resources: Resources) -> int:
+        """The nodes that one SLURM job of a launch needs."""
+        if launch.folder.job.layout == "gang":
+            return count_needed_nodes(resources, self.site, self._cluster)
+        packing = self.packing(launch)
+        return packing.nodes_per_job if packing else 1
 
     def affordable_exclusions(
         self, resources: Resources, excluded: Sequence[str], *, num_needed: int
@@ -162,9 +170,7 @@ class SlurmExecutor(SlurmQueue):
         """As ``ChoosesNodes.avoid``."""
         jobs: dict[str, int] = {}
         for launch in launches:
-            num_nodes = 1
-            if launch.folder.job.layout == "gang":
-                num_nodes = count_needed_nodes(self._fitted(launch).asked, self.site, self._cluster)
+            num_nodes = self._count_nodes(launch, self._fitted(replace(launch, exclude=())).asked)
             jobs |= {job_name(launch, chunk): num_nodes for chunk in chunks_of(launch, self.max_array_size)}
         for run_url in {launch.folder.run_url for launch in launches}:
             for each in controllers_of(run_url):
@@ -207,13 +213,21 @@ class SlurmExecutor(SlurmQueue):
         """At most the site's limit."""
         return min(wanted, self.site.max_tasks)
 
+    def count_tasks(self, resources: Resources, num_shards: int) -> int:
+        """As ``PacksWorkers.count_tasks``."""
+        return choice.count_tasks(self.site, self._cluster, resources, num_shards)
+
+    def packing(self, launch: Launch) -> Packing | None:
+        """The division of a launch's workers among SLURM jobs; None if each is a job of its own."""
+        return choice.choose_packing(launch, self.site, self._cluster, self.code)
+
     def free_slots(self) -> int:
         """As many as the site allows: SLURM queues what cannot start."""
         return self.site.max_tasks
 
     def scripts(self, launch: Launch) -> list[tuple[LaunchChunk, str]]:
         """Every chunk with its batch script."""
-        chunks = chunks_of(launch, self.max_array_size)
+        chunks = chunks_of(launch, self.max_array_size, self.packing(launch))
         return [(chunk, self.script(launch, chunk)) for chunk in chunks]
 
     def script(self, launch: Launch, chunk: LaunchChunk, previous: str = "") -> str:
@@ -223,6 +237,7 @@ class SlurmExecutor(SlurmQueue):
             previous = f"ID_OF_{job_name(launch, replace(chunk, number=chunk.number - 1))}"
         view = self._view(launch)
         snapshot = self.code.snapshot(launch)
+        chunk = choice.with_pool(chunk, launch.asked, self.site, self._cluster)
         return batch_script(
             self._fitted(launch), chunk, self.fitted_site, parent_ids, previous, view, snapshot
         )
@@ -272,9 +287,13 @@ class SlurmExecutor(SlurmQueue):
         self._prepare_container(launch)
         if launch.after and launch.folder.url in self._deferred:
             raise QueueFullError("the job is queued when its parents are complete", where=launch.folder.url)
-        chunks, job_id = chunks_of(launch, self.max_array_size), ""
+        packing = self.packing(launch)
+        if packing is None and launch.folder.job.layout == "array":  # it may have been sized for pools
+            launch = replace(launch, num_tasks=self.num_tasks(launch.num_tasks))
+        chunks, job_id = chunks_of(launch, self.max_array_size, packing), ""
         self.code.record(launch)
-        record_intent(self._fitted(launch), SlurmExecutor.name, self.cluster_name)
+        details = {"packing": asdict(packing)} if packing else {}
+        record_intent(self._fitted(launch), SlurmExecutor.name, self.cluster_name, details)
         mark_preemptible(launch, self.site, self._cluster)
         for chunk in chunks:
             try:

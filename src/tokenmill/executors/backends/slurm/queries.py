@@ -8,6 +8,7 @@ from tokenmill import storage
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import run_client
 from tokenmill.executors.backends.slurm.obstacles.history import read_request
+from tokenmill.executors.backends.slurm.packing.arithmetic import read_packing
 from tokenmill.executors.backends.slurm.queue_view import jobs_command
 from tokenmill.executors.backends.slurm.script import NAME_PREFIX, LaunchChunk, job_name, parts_of
 from tokenmill.executors.backends.slurm.states import ends_of, ran_out_of_memory
@@ -51,7 +52,10 @@ def query_tasks_left(launch: Launch, chunks: Sequence[LaunchChunk]) -> set[int] 
     except SubmissionError:
         return None
     pairs = [line.strip().replace("|N/A", "|0").split("|") for line in answer.splitlines() if "|" in line]
-    return {first[name] + int(index) for name, index in pairs if name in first and index.isdigit()}
+    jobs = {first[name] + int(index) for name, index in pairs if name in first and index.isdigit()}
+    if packing := read_packing(launch.folder.intent(launch.token)):
+        return {task for job in jobs for task in packing.tasks_of_job(job, launch.num_tasks)}
+    return jobs
 
 
 def query_pending(launches: Sequence[Launch]) -> dict[tuple[str, str], int] | None:
@@ -68,6 +72,12 @@ def query_pending(launches: Sequence[Launch]) -> dict[tuple[str, str], int] | No
         name, _, reason = line.strip().partition("|")
         if name.startswith(NAME_PREFIX + "-") and name.split("-")[-2] in tokens:
             counts[name.split("-")[-2], reason] += 1
+    for launch in launches:
+        if packing := read_packing(launch.folder.intent(launch.token)):
+            num_unused = max(0, packing.num_workers - launch.num_tasks)  # in the last job, which starts last
+            for key in reversed([key for key in counts if key[0] == launch.token]):
+                counts[key] = max(1, counts[key] * packing.workers_per_job - num_unused)
+                num_unused = 0
     return dict(counts)
 
 
@@ -81,6 +91,10 @@ def query_ends(launch: Launch) -> dict[str, str]:
     except SubmissionError:
         answer = ""
     classes = ends_of(answer.splitlines(), launch.token)
+    if read_packing(launch.folder.intent(launch.token)):
+        # A step is OUT_OF_MEMORY if any worker ever was, which says nothing of those that ended with the job.
+        jobs = [line for line in answer.splitlines() if "." not in line.partition("|")[0]]
+        classes |= {job: kind for job, kind in ends_of(jobs, launch.token).items() if kind != "killed"}
     if "timeout" in classes.values():
         classes |= {task: "cut" for task in _query_early_ends(launch, ids) if classes.get(task) == "timeout"}
     if launch.folder.job.layout == "gang":

@@ -155,7 +155,7 @@ class PackingRules:
         capacity = self.node.count_workers(resources)
         if not (self.node.cores and capacity and num_workers):
             return False
-        if self.is_forced or (self.node.is_whole and min(capacity, num_workers) > 1):
+        if self.is_forced or self.node.is_whole:
             return True
         if self.max_tasks <= count_job_slots(self.max_running, self.max_queued):
             return False  # the site's own limit comes first
