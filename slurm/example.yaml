@@ -10,6 +10,7 @@ gpu_type: ""              # such as a100; any if empty
 account: my_group         # who is charged
 qos: normal
 constraint: ""            # node features that jobs need, as in sbatch --constraint
+gpu_jobs: {}              # what differs for them, such as {account: my_gpus}; see docs/placement.md
 network_interface: ""     # over which the ranks of a gang connect, such as ib0; found if empty
 
 # Of your shell only PATH, HOME, USER, LANG, LC_ALL, SHELL, TMPDIR, the settings of caches, Hub and proxies, and these

@@ -303,7 +303,9 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueAnswer | Non
         is_continued = queue is not None and queue.has_controller()
         state = state if is_continued else "stopped"
         message = (
-            "a queued controller continues it" if is_continued else _stopped_message(folder, launch, message)
+            "; ".join(filter(None, ["a queued controller continues it", _read_refusal(folder)]))
+            if is_continued
+            else _stopped_message(folder, launch, message)
         )
     elif activity.kind == "running" and folder.job.layout == "gang":
         state, message = "running", message or "its nodes are allocated, and its ranks are starting"

@@ -140,7 +140,7 @@ def _choose_charges(cluster: ClusterFacts, partitions: Mapping[str, str]) -> dic
 
 
 def _charge_settings(cluster: ClusterFacts, partitions: Mapping[str, str], key: str) -> Iterator[_Setting]:
-    """Yield the account and QOS for the top of the file if all sections agree, else for the section ``key``."""
+    """Yield the account and QOS of the section ``key``; if all sections agree, only for the empty key."""
     chosen = _choose_charges(cluster, partitions)
     is_common = len(set(chosen.values())) == 1
     if not cluster.associations or not chosen or is_common == bool(key):

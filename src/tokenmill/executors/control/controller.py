@@ -44,7 +44,7 @@ def check_kind(kind: str, executor: Executor) -> None:
         raise ConfigError(
             "a controller submits jobs from a compute node, but the site has nodes_can_submit: false",
             where=f"--controller {kind}",
-            fix="leave out --controller and --detach, and keep the command running on a login node, as in tmux",
+            fix="leave out --controller and --detach, and let the command run on a login node, as in tmux",
         )
 
 
@@ -67,6 +67,15 @@ def hand_over(run_url: str, kind: str, executor: Executor) -> str:
 
 def leave_gate(run_url: str, executor: Executor) -> str:
     """Queue a gate behind a detached run, unless it has one; return what the user can expect."""
+    if not nodes_can_submit(executor):
+        run = shlex.quote(run_url)
+        report_obstacles(run_url)
+        return (
+            "warning: the queued jobs run, but this run will NOT continue after a failure or its last time "
+            "limit, and sends no alerts, since the site has nodes_can_submit: false. When it has stopped, "
+            f"type: tokenmill resume {run} --detach\n"
+            f"Or keep a driver on a login node, as in tmux: tokenmill drive {run}"
+        )
     if isinstance(executor, RunsControllers):
         outlook = executor.leave_gate(run_url)
         report_obstacles(run_url)

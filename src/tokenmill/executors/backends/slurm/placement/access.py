@@ -148,7 +148,7 @@ def _check_place(gpus: int, site: Site, cluster: ClusterFacts, subject: str, key
 
 
 def _queues_in_vain(cluster: ClusterFacts, account: str) -> bool:
-    """Whether sbatch accepts what a partition bans, and neither a plugin nor a hidden account lifts the ban."""
+    """Whether sbatch accepts what a partition bans, and neither a plugin nor a hidden account helps."""
     config = cluster.config
     if any(config.get(name, "") not in ("", "(null)") for name in ("JobSubmitPlugins", "CliFilterPlugins")):
         return False
