@@ -17,6 +17,7 @@ from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.backends.mpi.executor import MpiExecutor
 from tokenmill.executors.backends.processes import ProcessesExecutor
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.sharing.executor import AllocationExecutor
 from tokenmill.executors.backends.torchrun import TorchrunExecutor
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.frozen.updates import restart_frozen
@@ -33,7 +34,15 @@ from tokenmill.values import plain
 __all__ = ["PlacementOptions"]
 
 _EXECUTORS: Mapping[str, Any] = {
-    cls.name: cls for cls in (LocalExecutor, ProcessesExecutor, MpiExecutor, TorchrunExecutor, SlurmExecutor)
+    cls.name: cls
+    for cls in (
+        LocalExecutor,
+        ProcessesExecutor,
+        MpiExecutor,
+        TorchrunExecutor,
+        SlurmExecutor,
+        AllocationExecutor,
+    )
 }
 
 

@@ -32,6 +32,8 @@ __all__ = [
     "task_command",
 ]
 
+START_NOTE = "allocation.out"
+"""File in the folder of each placeholder, written when its shared allocation starts."""
 STOPPED_MARK = "stopped"
 """File in a launch's folder: it ends with exit code 0 although work is left, so no child may wait for it."""
 PREEMPTIBLE_MARK = "preemptible"
@@ -57,6 +59,13 @@ class Launch:
     """Epoch of the driver that made the launch."""
     recipe: Recipe | None = None
     """The recipe of a dry run, which has recorded none."""
+    allocation: str = ""
+    """Token of the allocation that it shares with other jobs; empty if it has its own."""
+
+    @property
+    def is_placeholder(self) -> bool:
+        """Whether it only stands for a shared allocation, whose own driver launches the tasks."""
+        return self.token == self.allocation
 
     @property
     def asked(self) -> Resources:
@@ -212,6 +221,8 @@ def record_intent(
         "done": len(launch.folder.done()),
         **(details or {}),
     }
+    if launch.allocation:
+        value["allocation"] = launch.allocation
     if not isinstance(executor, str):
         value["queues"] = executor.queues
     storage.write_atomic(storage.join(launch.url, "intent.json"), storage.dump_json(value, indent=1))
@@ -256,5 +267,11 @@ def launches_of(folder: JobFolder) -> list[Launch]:
         storage.read_json(folder.at("submissions", token, "intent.json")) for token in folder.launch_order()
     ]
     return [
-        Launch(token=intent["launch"], folder=folder, num_tasks=intent["num_tasks"]) for intent in intents
+        Launch(
+            token=intent["launch"],
+            folder=folder,
+            num_tasks=intent["num_tasks"],
+            allocation=intent.get("allocation", ""),
+        )
+        for intent in intents
     ]

@@ -42,6 +42,8 @@ class Submission:
     """Of a controller: job or gate."""
     is_standby: bool = False
     """Whether it is a controller that starts only if another one fails."""
+    allocation: str = ""
+    """Token of the shared allocation that it runs in, under which the queue lists it."""
     route: str = ""
     """The site's ``cluster``, which queries have to name; empty if it went to the local cluster."""
 
@@ -100,6 +102,7 @@ def _recorded(token: str, intent: Mapping[str, Any], url: str, *, is_controller:
         owner=owner,
         cluster=intent.get("cluster", ""),
         is_controller=is_controller,
+        allocation=intent.get("allocation", ""),
         route=intent.get("route", ""),
         kind=intent.get("kind", ""),
         is_standby=intent.get("is_standby", False),

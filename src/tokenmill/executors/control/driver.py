@@ -42,6 +42,7 @@ from tokenmill.executors.control.postmortem import (
     next_step,
 )
 from tokenmill.executors.control.preparation import prepare_run
+from tokenmill.executors.control.sharing import FitsLaunches, OpenJob, SharedLaunches, is_occupied
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.frozen.updates import prepare_code
 from tokenmill.executors.graph import Node, lay_out, refuse_foreign
@@ -165,7 +166,8 @@ class Driver:
         clock: Callable[[], float] = time.monotonic,
         size_of: Callable[[str], JobSize] | None = None,
     ) -> None:
-        self._sizer = LaunchSizer(nodes, executor, size_of or Forecast(nodes).size)
+        self._size_of = size_of or Forecast(nodes).size
+        self._sizer = LaunchSizer(nodes, executor, self._size_of)
         self.nodes = nodes
         self.executor = executor
         self._scheduler = executor if isinstance(executor, Scheduler) else None
@@ -178,6 +180,7 @@ class Driver:
         self._progress = {
             name: JobProgress(launches=launches_of(node.folder)) for name, node in nodes.items()
         }
+        self._shared = SharedLaunches(nodes, executor, self._progress)
         self._complete: dict[str, JobStatus] = {}
         self._scheduler_outage = SchedulerOutage(self._lock.run_url, clock)
         self._obstacles = ObstacleWatch(executor, clock)
@@ -201,6 +204,7 @@ class Driver:
             self._scheduler_outage.note_silence(asked_at)
             return True
         self._scheduler_outage.end()
+        self._shared.begin_tick(live)
         self._update_exclusions(live)
         busy = [name for name in self.nodes if self._advance(name, live)]
         launched = [any(launch.token in live for launch in self._progress[name].launches) for name in busy]
@@ -246,16 +250,17 @@ class Driver:
         """Apply the rule to one job; True if there is more to do for it."""
         node, progress = self.nodes[name], self._progress[name]
         running = [launch for launch in progress.launches if launch.token in live]
+        own = [launch for launch in running if not launch.allocation]  # other jobs need a shared one
         if self._is_complete(name):
-            self._stop_surplus(progress, running)
+            self._stop_surplus(progress, own)
             if not running:
                 node.folder.tidy()
             return False
         if node.folder.is_cancelled() or any(self._has_failed(parent) for parent in node.parents):
-            self.executor.cancel(running)
+            self.executor.cancel(own)
             return False
         running = [launch for launch in running if self._is_alive(progress, launch)]
-        for launch in running:
+        for launch in filter(self._shared.is_unchecked, running):
             self._obstacles.check(progress, launch)
             self._widen(node, launch)
         if running or not self._are_settled(progress, live):
@@ -315,7 +320,7 @@ class Driver:
     def _widen(self, node: Node, launch: Launch) -> None:
         """Cancel a launch that was queued on a guess which the parents' outputs have proved too small."""
         name, outgrown = node.job.name, self._progress[node.job.name].outgrown
-        if launch.token in outgrown or not self._has_inputs(node):
+        if launch.token in outgrown or launch.allocation or not self._has_inputs(node):
             return
         if need := self._sizer.falls_short(name, launch):
             _log.warning("job %s is submitted again: its plan needs %s", name, need)
@@ -393,7 +398,12 @@ class Driver:
         try:
             if self._gpus:
                 launch = replace(launch, num_tasks=self._gpus.room(node.job, launch.num_tasks))
-            if not launch.num_tasks:  # it waits for GPUs
+            if isinstance(self.executor, FitsLaunches):
+                launch = self.executor.fit(launch)
+            if not launch.num_tasks:  # it waits for GPUs or nodes
+                return True
+            if self._shared.takes(launch, live, lambda: self._list_open_jobs(live)):
+                self._obstacles.note_submission(launch)
                 return True
             self.executor.launch(launch)
         except SubmissionError as error:
@@ -405,6 +415,17 @@ class Driver:
         progress.launches.append(launch)
         progress.not_before = self._clock() + _backoff(idle, self.executor.poll_seconds)
         return True
+
+    def _list_open_jobs(self, live: set[str]) -> dict[str, OpenJob]:
+        """Return the incomplete jobs, with a launch for those that could join a shared allocation now."""
+        jobs = {name: OpenJob(node) for name, node in self.nodes.items() if not self._is_complete(name)}
+        for name, (node, _, _) in jobs.items():
+            progress = self._progress[name]
+            if not is_occupied(progress, live):
+                self._classify_losses(node, progress, live)
+                if not self._has_failed(name) and node.folder.num_idle_launches() < MAX_IDLE_LAUNCHES:
+                    jobs[name] = OpenJob(node, self._next_launch(node, live), self._size_of(name))
+        return jobs
 
     def _next_launch(self, node: Node, live: set[str]) -> Launch:
         # a complete parent may still have surplus tasks or segments in the queue

@@ -18,7 +18,7 @@ from tokenmill.executors.failures import (
 )
 from tokenmill.executors.frozen.updates import resume_command
 from tokenmill.executors.job import Resources
-from tokenmill.executors.launch import Launch, is_queued
+from tokenmill.executors.launch import START_NOTE, Launch, is_queued
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.nodes.blame import exclude_faulty, judge_attempt, read_verdicts, report_stop
 from tokenmill.executors.nodes.exclusions import (
@@ -115,7 +115,8 @@ def blame_idle_launch(folder: JobFolder, launch: str, failed_hosts: Callable[[],
     Such a node is always idle, so SLURM would hand it out again.
     """
     is_supervised = storage.exists(folder.at("submissions", launch, "supervised.json"))
-    if is_supervised or folder.intent(launch).get("after") or folder.attempt_files.has_begun(launch):
+    has_started = is_supervised or storage.exists(folder.at("submissions", launch, START_NOTE))
+    if has_started or folder.intent(launch).get("after") or folder.attempt_files.has_begun(launch):
         return
     reason = f"{_NO_START}: {folder.output_tail(launch) or _silence(folder, launch)}"
     exclude_faulty(folder, dict.fromkeys(failed_hosts(), reason), launch)

@@ -38,9 +38,11 @@ from tokenmill.executors.backends.slurm.script import (
     job_name,
 )
 from tokenmill.executors.backends.slurm.shape import count_needed_nodes, find_partitions, with_shape
+from tokenmill.executors.backends.slurm.sharing.submission import SlurmGroups
 from tokenmill.executors.backends.slurm.states import obstacle_of
 from tokenmill.executors.backends.slurm.time_limits import describe_excess_time
 from tokenmill.executors.control.outage import SchedulerOutage
+from tokenmill.executors.control.sharing import GroupSubmitter
 from tokenmill.executors.frozen.launches import LaunchCode
 from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import Launch, Obstacle, record_intent
@@ -83,6 +85,7 @@ class SlurmExecutor(SlurmQueue):
         """The queue as of the last call of ``live``."""
         self._views: dict[tuple[str, str], HostView] = {}
         self.code = LaunchCode(site)
+        self.sharing: GroupSubmitter = SlurmGroups(self, lambda: self._cluster)
         if fault := other_form(site.python, site.flags, site.srun_args):
             warn_once(f"site {site.name}: {fault}")
 

@@ -3,6 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import SubmissionError
@@ -83,6 +84,7 @@ def query_pending(launches: Sequence[Launch]) -> dict[tuple[str, str], int] | No
 
 def query_ends(launch: Launch) -> dict[str, str]:
     """Return the failures of the tasks of a launch, by sacct if it answers, and by a gang's logs."""
+    launch = replace(launch, token=launch.allocation or launch.token)
     ids = read_job_ids(launch)
     command = ["sacct", "--noheader", "--parsable2", "--starttime=now-30days"]
     command += ["--format=JobID,JobName%200,State,ExitCode", f"--jobs={','.join(ids)}"]

@@ -81,7 +81,8 @@ class QueueView:
             fields = line.strip().split("|", 5)
             if len(fields) == len(QueuedJob._fields) and fields[0].startswith("tokenmill-"):
                 jobs[fields[0].split("-")[-2]].append(QueuedJob(*fields))
-        return dict(jobs)
+        steps = [each for each in self.submissions.values() if each.allocation in jobs]
+        return dict(jobs) | {each.token: jobs[each.allocation] for each in steps}
 
     def _config(self, route: str) -> Mapping[str, str] | None:
         if self._shared:

@@ -102,6 +102,8 @@ def chunks_of(launch: Launch, max_array_size: int, packing: Packing | None = Non
 
 def job_name(launch: Launch, chunk: LaunchChunk) -> str:
     """Name of a chunk at the scheduler: holds the launch's token."""
+    if launch.allocation:
+        return f"{NAME_PREFIX}-shared-{launch.allocation}-c0"
     return f"{NAME_PREFIX}-{launch.folder.job.name}-{launch.token}-c{chunk.number}"
 
 
@@ -131,7 +133,7 @@ def batch_script(
     command = _command(launch, chunk, site, view)
     whole_site = site
     site = part_sites([first, *others], site, launch.asked.section)[0]
-    flags = _flags(launch, chunk, site, parent_ids, previous)
+    flags = job_flags(launch, chunk, site, parent_ids, previous)
     own = part_flags({**flags, "time": str(minutes)}, first if gang else replace(first, ranks=1), site)
     if gang:
         own |= _shape_flags(launch.asked) or _whole_node_flags(first, site)
@@ -147,7 +149,9 @@ def batch_script(
     lines += [header_line(*flag) for flag in sorted((header | own).items())]
     if setup := [*setup_lines(site), *code_lines(snapshot)]:
         lines += ["", "# setup", *setup]
-    if site.container and (start := container_lines(site.container, view or HostView(), _variables(site))):
+    if site.container and (
+        start := container_lines(site.container, view or HostView(), passed_variables(site))
+    ):
         lines += ["", "# container", *start]
     # the variable lets entries use submitit.JobEnvironment
     lines += ["", "# command", "export SUBMITIT_EXECUTOR=slurm", command, ""]
@@ -156,9 +160,10 @@ def batch_script(
     )
 
 
-def _flags(
+def job_flags(
     launch: Launch, chunk: LaunchChunk, site: Site, parent_ids: Sequence[str], previous: str
 ) -> dict[str, Any]:
+    """The flags of a chunk that do not depend on its size."""
     gang = launch.folder.job.layout == "gang"
     output = f"chunk{chunk.number}.{'%j' if gang or chunk.is_single else '%A_%a'}.out"
     # without srun the batch shell becomes the worker, or its runtime; else the step is signalled
@@ -270,7 +275,8 @@ def _has_step(chunk: LaunchChunk, site: Site) -> bool:
     return site.container is not None and site.container.starts_with_srun
 
 
-def _variables(site: Site) -> list[str]:
+def passed_variables(site: Site) -> list[str]:
+    """Names of the site's variables, which a container gets."""
     return [*site.environment, *sorted(_set_variables(site))]
 
 
@@ -289,7 +295,7 @@ def _container_words(part: GangPart, site: Site, view: HostView | None) -> list[
     if site.container is None:
         return []
     return container_words(
-        site.container, view or HostView(), _variables(site), has_gpus=_has_gpus(part, site)
+        site.container, view or HostView(), passed_variables(site), has_gpus=_has_gpus(part, site)
     )
 
 
@@ -389,7 +395,7 @@ def srun_words(
         group = [f"--het-group={number}"] if len(parts) > 1 else []
         export = "--export=ALL"
         if site.container:
-            export += gpu_export(site.container, _variables(site), has_gpus=_has_gpus(part, site))
+            export += gpu_export(site.container, passed_variables(site), has_gpus=_has_gpus(part, site))
         flags = [export, "--kill-on-bad-exit=1", *group]  # no component takes them from another
         asked = part_flags({}, part, site)
         size = [f"--ntasks={part.ranks}"]

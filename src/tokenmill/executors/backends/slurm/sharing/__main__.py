@@ -1,0 +1,78 @@
+"""The batch script of a shared allocation: it drives the jobs of its group, and submits nothing."""
+
+import logging
+import signal
+import sys
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import JobError, TokenmillError
+from tokenmill.executors import worker
+from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
+from tokenmill.executors.backends.slurm.sharing.executor import AllocationExecutor
+from tokenmill.executors.backends.slurm.sharing.held import HeldAllocation
+from tokenmill.executors.control.driver import Driver
+from tokenmill.executors.control.polling import poll_until_done
+from tokenmill.executors.graph import Node
+from tokenmill.executors.launch import Launch, record_intent
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.sites.site import Site
+from tokenmill.values import build
+
+__all__: list[str] = []
+
+_log = logging.getLogger("tokenmill.driver")
+
+
+class _GroupExecutor(AllocationExecutor):
+    """Records its launches as parts of a submission, since they outlive the run's driver."""
+
+    def __init__(self, record: Mapping[str, Any]) -> None:
+        super().__init__(build(Site, record["site"], "allocation.json"))
+        self.held = HeldAllocation(self.site, NodeSize(**record["node"]))
+        self._token = record["token"]
+
+    def _record(self, launch: Launch) -> None:
+        _log.info("job %s starts %d tasks; see %s", launch.folder.job.name, launch.num_tasks, launch.url)
+        placeholder = launch.folder.intent(self._token)
+        launch = replace(launch, allocation=self._token, epoch=placeholder["epoch"])
+        record_intent(
+            launch, placeholder["executor"], placeholder["cluster"], {"route": placeholder["route"]}
+        )
+
+
+def drive_group(url: str) -> int:
+    """Run the jobs that an ``allocation.json`` names; return 0 only if all are complete."""
+    record = storage.read_json(url)
+    if not all(JobFolder(parent).publish_manifest() for parent in record["awaited"]):
+        _log.warning("the jobs before this group have left the queue with work to do")
+        return worker.EXIT_STOPPED
+    nodes = {}
+    for name, row in record["jobs"].items():
+        folder = JobFolder(row["folder"])
+        folder.reset_idle_launches()
+        identity = folder.record["identity"]
+        parents = tuple(row["parents"])
+        nodes[name] = Node(
+            job=folder.job, identity=identity, folder=folder, sources=folder.sources, parents=parents
+        )
+    driver = Driver(nodes, _GroupExecutor(record))
+    try:
+        poll_until_done(driver, folder.run_url, lambda statuses: None, None)
+    except (KeyboardInterrupt, JobError):
+        _log.warning("the allocation ends; the run's driver submits what is left")
+        return worker.EXIT_STOPPED
+    for failure in driver.failures():
+        _log.warning("%s", failure)
+    return worker.EXIT_DONE if all(node.folder.manifest() for node in nodes.values()) else worker.EXIT_FAILED
+
+
+if __name__ == "__main__":
+    logging.basicConfig(format="%(asctime)s %(message)s", level=logging.INFO)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        sys.exit(drive_group(sys.argv[1]))
+    except TokenmillError as error:
+        sys.exit(worker.report_error(error))

@@ -1,0 +1,116 @@
+"""The SLURM allocation that this process runs in: its nodes, and the time that it has left."""
+
+import math
+import re
+import time
+
+from tokenmill.environment import variable
+from tokenmill.errors import ConfigError, SubmissionError
+from tokenmill.executors.backends.slurm.client import run_client
+from tokenmill.executors.backends.slurm.limits import MEGABYTE, count_gpus, seconds_of
+from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
+from tokenmill.executors.sites.hostlist import expand_hostlist
+from tokenmill.executors.sites.site import Site
+
+__all__: list[str] = []
+
+_NODE_LINE = re.compile(r"^\s+Nodes=(\S+) CPU_IDs=(\S+) Mem=(\d+) GRES=(\S*)", re.MULTILINE)
+_QUERY_SECONDS = 10.0
+"""A controller that hangs must not delay the notice before the time limit."""
+
+
+def parse_nodes(details: str, site: Site) -> dict[str, NodeSize]:
+    """Return what a job has on each node, by ``scontrol --details show job``, or else by the site.
+
+    >>> parse_nodes("  Nodes=n1 CPU_IDs=0-3,8 Mem=0 GRES=gpu:h100:2(IDX:0-1)", Site(name=""))
+    {'n1': NodeSize(cores=5, memory_bytes=0, gpus=2, is_whole=False)}
+    """
+    nodes: dict[str, NodeSize] = {}
+    for hostlist, cpu_ids, megabytes, gres in _NODE_LINE.findall(details):
+        flat = site.for_kind(has_gpus=count_gpus(gres) > 0)
+        gpus = count_gpus(gres)
+        gpu_site = site.for_kind(has_gpus=True)
+        # Some sites do not let SLURM manage the GPUs of their whole nodes.
+        if not gpus and gpu_site.whole_nodes and gpu_site.partition in ("", variable("SLURM_JOB_PARTITION")):
+            flat = gpu_site
+            gpus = gpu_site.gpus_per_node
+        cores = len(expand_hostlist(f"cpu[{cpu_ids}]"))
+        memory_bytes = int(megabytes) * MEGABYTE if int(megabytes) > 1 else flat.memory_bytes_per_node
+        size = NodeSize(min(cores, flat.cores_per_node or cores), memory_bytes, gpus)
+        nodes |= dict.fromkeys(expand_hostlist(hostlist), size)
+    return nodes
+
+
+class HeldAllocation:
+    """A running SLURM job.
+
+    Args:
+        site: gives the notice before the time limit, and the pause between queries.
+        size: what the job has on each node; None: SLURM is asked.
+
+    Raises:
+        ConfigError: this process is in no running allocation, or in a heterogeneous one.
+        SubmissionError: SLURM does not answer.
+    """
+
+    def __init__(self, site: Site, size: NodeSize | None = None) -> None:
+        self.job_id = variable("SLURM_JOB_ID")
+        if not self.job_id or variable("SLURM_HET_SIZE"):
+            raise _no_allocation("a heterogeneous job" if self.job_id else "SLURM_JOB_ID is not set")
+        self.name = ""
+        self._poll_seconds = site.poll_seconds
+        self._asked_at = time.monotonic()
+        self._end = math.inf
+        names = self._query(None)
+        if size is None:
+            sizes = parse_nodes(run_client(["scontrol", "--details", "show", "job", self.job_id]), site)
+        else:
+            sizes = dict.fromkeys(names, size)
+        self.nodes = {name: sizes[name] for name in names if name in sizes}
+        if not self.nodes:
+            raise _no_allocation(f"SLURM shows no nodes of job {self.job_id}")
+        self.notice_seconds = min(site.signal_seconds, self.seconds_left / 2)
+
+    @property
+    def seconds_left(self) -> float:
+        """Time until SLURM ends the job."""
+        return self._end - time.monotonic()
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether tasks should save and stop."""
+        return self.seconds_left <= self.notice_seconds or not self.nodes
+
+    def refresh(self) -> None:
+        """Drop the nodes that have failed, and follow a time limit that was changed."""
+        if time.monotonic() < self._asked_at + self._poll_seconds or self.is_ending:
+            return
+        try:
+            names = set(self._query(_QUERY_SECONDS))
+        except SubmissionError:  # running steps need no controller
+            names = set(self.nodes)
+        self._asked_at = time.monotonic()
+        self.nodes = {name: size for name, size in self.nodes.items() if name in names}
+
+    def _query(self, timeout_seconds: float | None) -> list[str]:
+        """Note the job's end, and return its nodes; none if it has ended."""
+        command = ["squeue", "--all", "--noheader", f"--jobs={self.job_id}", "--format=%A|%T|%L|%N|%j"]
+        for line in run_client(command, timeout_seconds=timeout_seconds).splitlines():
+            if not line.startswith(f"{self.job_id}|"):  # the id of an array's last task lists all of them
+                continue
+            _, state, left, hostlist, self.name = line.split("|", 4)
+            is_over = left in ("0:00", "INVALID")  # the latter is a negative time
+            self._end = time.monotonic() + (0 if is_over else seconds_of(left))
+            return [] if state == "COMPLETING" else expand_hostlist(hostlist)
+        return []
+
+
+def _no_allocation(got: str) -> ConfigError:
+    return ConfigError(
+        "this command is not in an allocation that tokenmill can use",
+        where="--executor allocation",
+        expected="a running job of sbatch or salloc, with one component",
+        got=got,
+        fix="put `salloc --nodes=2 --exclusive --mem=0 --time=60` before the command, "
+        "or let tokenmill submit: --executor slurm --site SITE",
+    )

@@ -1,0 +1,134 @@
+"""The driver's part in allocations that several jobs share.
+
+The allocation has a driver of its own, so the run's driver leaves those jobs alone until it has ended.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple, Protocol, runtime_checkable
+
+from tokenmill.executors.control.job_progress import JobProgress
+from tokenmill.executors.control.postmortem import is_classified
+from tokenmill.executors.graph import Node
+from tokenmill.executors.launch import Executor, Launch, launches_of
+from tokenmill.executors.planning.forecast import JobSize
+from tokenmill.executors.planning.groups import JobGroup
+
+__all__: list[str] = []
+
+
+class OpenJob(NamedTuple):
+    """A job that is not complete."""
+
+    node: Node
+    launch: Launch | None = None
+    """The launch that it would get by itself; None if it gets none now."""
+    size: JobSize = JobSize()
+
+
+class GroupSubmitter(Protocol):
+    """Requests one allocation for several jobs."""
+
+    def applies(self, launch: Launch) -> bool:
+        """Return whether the site lets the job of a launch share an allocation."""
+
+    def group(self, jobs: Mapping[str, OpenJob]) -> list[JobGroup]:
+        """Choose the jobs that share; ``jobs`` are in order of the graph."""
+
+    def preview(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> str:
+        """Return the script that would be submitted."""
+
+    def submit(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> list[Launch]:
+        """Queue a group and return a launch for each job; none if the first is to be submitted alone."""
+
+
+@runtime_checkable
+class SharesAllocations(Protocol):
+    """An executor that can queue several jobs as one."""
+
+    sharing: GroupSubmitter
+
+
+@runtime_checkable
+class FitsLaunches(Protocol):
+    """An executor that divides a fixed set of nodes among its launches."""
+
+    def fit(self, launch: Launch) -> Launch:
+        """Return the launch with the tasks for which there is room now; with none, it has to wait."""
+
+
+def is_occupied(progress: JobProgress, live: set[str]) -> bool:
+    """Return whether a job has a live launch, or one of its own whose last records may still arrive."""
+    if any(launch.token in live for launch in progress.launches):
+        return True
+    recent = [
+        each for each in progress.launches if not (each.allocation or is_classified(each.folder, each.token))
+    ]
+    return any(each.folder.attempt_files.has_begun(each.token) for each in recent)
+
+
+class SharedLaunches:
+    """Launches jobs in groups where the executor shares allocations.
+
+    Args:
+        nodes: jobs in order of the graph.
+        executor: starts tasks.
+        progress: the driver's state of each job, whose launches this keeps up to date.
+    """
+
+    def __init__(
+        self, nodes: Mapping[str, Node], executor: Executor, progress: Mapping[str, JobProgress]
+    ) -> None:
+        self._nodes = nodes
+        self._submitter = executor.sharing if isinstance(executor, SharesAllocations) else None
+        self._progress = progress
+        self._ended: set[str] = set()
+        self._checked: set[str] = set()
+        self._jobs: dict[str, OpenJob] = {}
+        self._groups: Sequence[JobGroup] | None = None
+        """The groups of this tick, once they are needed."""
+
+    def begin_tick(self, live: set[str]) -> None:
+        """Hide the launches inside live allocations, and read those of the allocations that have ended."""
+        self._groups = None
+        self._checked.clear()
+        if self._submitter is None:
+            return
+        ended: set[str] = set()
+        for name, progress in self._progress.items():
+            if tokens := {each.allocation for each in progress.launches} - {""} - live - self._ended:
+                progress.launches = launches_of(self._nodes[name].folder)
+                ended |= tokens
+            progress.launches = [
+                each for each in progress.launches if each.is_placeholder or each.allocation not in live
+            ]
+        self._ended = (self._ended | ended) - live
+
+    def is_unchecked(self, launch: Launch) -> bool:
+        """Return True once in a tick for each token, so that an allocation's obstacle is one alert."""
+        is_new = launch.token not in self._checked
+        self._checked.add(launch.token)
+        return is_new
+
+    def takes(self, launch: Launch, live: set[str], list_jobs: Callable[[], dict[str, OpenJob]]) -> bool:
+        """Return whether a job runs in a group, which is submitted with its first job.
+
+        Raises:
+            SubmissionError: the scheduler has refused the group for now.
+        """
+        if self._submitter is None or not self._submitter.applies(launch):
+            return False
+        if self._groups is None:
+            self._jobs = list_jobs()
+            self._groups = self._submitter.group(self._jobs)
+        name = launch.folder.job.name
+        group = next((each for each in self._groups if name in each.jobs), None)
+        if group is None or name != group.jobs[0]:
+            return group is not None
+        self._jobs[name] = self._jobs[name]._replace(launch=launch)  # it names the parents queued since
+        launches = self._submitter.submit(group, self._jobs)
+        for each in launches:
+            self._progress[each.folder.job.name].launches.append(each)
+            live.add(each.token)
+        if not launches:
+            self._groups = None
+        return bool(launches)

@@ -1,0 +1,176 @@
+"""Chooses the jobs that share one allocation; nothing here asks a cluster.
+
+A job joins a group only if the group's first job waits for everything else that the job needs. So a group
+starts no later than its first job would, and groups never wait for each other in a circle.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from tokenmill.executors.job import Job
+
+__all__: list[str] = []
+
+MAX_NODES = 32
+"""Larger allocations wait longer than the one-node jobs of an array, which fill the gaps of a cluster."""
+MAX_JOB_SECONDS = 3600
+"""A job is given as many nodes as it needs to end in this time, which is that of a usual wait."""
+MAX_GROUP_SECONDS = 6 * 3600
+MAX_IDLE_SHARE = 0.2
+"""Share of a group's node-seconds in which nodes may have no work."""
+_TIME_MARGIN = 3
+"""Ratio of a time limit to the expected time."""
+_START_SECONDS = 20
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobDemand:
+    """What a job needs of an allocation."""
+
+    name: str
+    parents: tuple[str, ...] = ()
+    """Incomplete jobs that it waits for."""
+    section: str = ""
+    """Name of its place at the site; empty if the job shares with no other."""
+    is_gang: bool = False
+    trainer: str = ""
+    """The job that it samples for, and must run beside."""
+    num_beside: int = 0
+    """Its tasks for which the trainer's nodes have room."""
+    num_tasks: int = 1
+    tasks_per_node: int = 1
+    """Tasks that one node holds."""
+    num_shards: int = 1
+    work_seconds: float = 0.0
+    """Time of all shards together; 0: unknown."""
+    time_seconds: int = 3600
+    """Its own time limit."""
+    max_nodes: float = math.inf
+    """The most nodes that the site gives one allocation."""
+
+    @property
+    def width(self) -> int:
+        """Nodes that it can keep busy."""
+        return math.ceil(self.num_tasks / self.tasks_per_node)
+
+    def estimate_seconds(self, num_nodes: int) -> float:
+        """Return its expected time on so many nodes."""
+        if not self.work_seconds:
+            return self.time_seconds / _TIME_MARGIN
+        num_rounds = math.ceil(self.num_shards / min(self.num_tasks, num_nodes * self.tasks_per_node))
+        return _START_SECONDS + num_rounds * self.work_seconds / self.num_shards
+
+    def count_nodes(self) -> int:
+        """Return the fewest nodes on which it is a small job; 0 if it is none."""
+        if not self.section or self.is_gang or self.trainer:
+            return 0
+        if not self.work_seconds:
+            return int(self.width == 1 and self.time_seconds <= MAX_JOB_SECONDS)
+        counts = range(1, int(min(MAX_NODES, self.max_nodes)) + 1)
+        return next((count for count in counts if self.estimate_seconds(count) <= MAX_JOB_SECONDS), 0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobGroup:
+    """Jobs that share one allocation, which is requested in the section of the first."""
+
+    jobs: tuple[str, ...]
+    num_nodes: int
+    seconds: float
+    """Expected time."""
+    time_seconds: int
+    """Time limit."""
+    is_concurrent: bool = False
+    """Whether the jobs must all run at once."""
+
+
+def find_trainer(job: Job) -> str:
+    """Return the name of the job for which this one samples; empty if it is no sampler."""
+    return str(job.config.get("trainer", "")) if "definition" in job.config else ""
+
+
+def group_jobs(demands: Sequence[JobDemand]) -> list[JobGroup]:
+    """Return the groups of two or more jobs; ``demands`` are in order of the graph.
+
+    >>> first = JobDemand(name="a", section="cpu")
+    >>> [group.jobs for group in group_jobs([first, JobDemand(name="b", parents=("a",), section="cpu")])]
+    [('a', 'b')]
+    """
+    groups: list[JobGroup] = []
+    ended_with: dict[str, set[str]] = {}  # job -> the jobs that have ended when its allocation has
+    for first in demands:
+        if first.name in ended_with:
+            continue
+        awaited = {name for parent in first.parents for name in ended_with[parent]}
+        if first.is_gang:
+            group = _add_samplers(first, demands, awaited)
+        else:
+            others = [each for each in demands if each.name not in ended_with and each is not first]
+            group = _add_followers(first, others, awaited)
+        ended_with |= dict.fromkeys(group.jobs, awaited | set(group.jobs))
+        if len(group.jobs) > 1:
+            groups.append(group)
+    return groups
+
+
+def _add_followers(first: JobDemand, others: Sequence[JobDemand], awaited: set[str]) -> JobGroup:
+    members = [first]
+    for other in others if first.count_nodes() else ():
+        is_ready = set(other.parents) <= awaited | {each.name for each in members}
+        if is_ready and other.section == first.section and _is_worthwhile([*members, other]):
+            members.append(other)
+    num_nodes = max(1, *(each.count_nodes() for each in members))
+    seconds = sum(each.estimate_seconds(num_nodes) for each in members)
+    limit = max(round(_TIME_MARGIN * seconds), *(each.time_seconds for each in members))
+    names = tuple(each.name for each in members)
+    return JobGroup(jobs=names, num_nodes=num_nodes, seconds=seconds, time_seconds=limit)
+
+
+def _is_worthwhile(members: Sequence[JobDemand]) -> bool:
+    """Whether all jobs are small and, one after the other, keep their nodes busy."""
+    counts = [each.count_nodes() for each in members]
+    if not all(counts):
+        return False
+    num_nodes = max(counts)
+    seconds = sum(each.estimate_seconds(num_nodes) for each in members)
+    idle = sum(max(0, num_nodes - each.width) * each.estimate_seconds(num_nodes) for each in members)
+    return seconds <= MAX_GROUP_SECONDS and idle <= MAX_IDLE_SHARE * num_nodes * seconds
+
+
+def _add_samplers(trainer: JobDemand, demands: Sequence[JobDemand], awaited: set[str]) -> JobGroup:
+    members = [trainer]
+    num_nodes = trainer.width
+    for other in demands if trainer.section else ():
+        if other.trainer != trainer.name or not other.section or not set(other.parents) <= awaited:
+            continue
+        num_beside = other.num_beside if len(members) == 1 else 0
+        num_more = math.ceil((other.num_tasks - num_beside) / other.tasks_per_node)
+        # Samplers without GPUs may use the spare cores of GPU nodes, but get no such nodes of their own.
+        if not num_more or (other.section == trainer.section and num_nodes + num_more <= trainer.max_nodes):
+            members.append(other)
+            num_nodes += num_more
+    return JobGroup(
+        jobs=tuple(each.name for each in members),
+        num_nodes=num_nodes,
+        seconds=trainer.time_seconds,
+        time_seconds=trainer.time_seconds,
+        is_concurrent=True,
+    )
+
+
+def count_waits(parents: Mapping[str, Sequence[str]], groups: Sequence[JobGroup]) -> int:
+    """Return the most waits in the queue that follow each other.
+
+    ``parents`` has the incomplete jobs, in order of the graph.
+
+    >>> count_waits({"a": [], "b": ["a"], "c": ["a"]}, [])
+    2
+    """
+    members = {group.jobs[0]: group.jobs for group in groups}
+    waits: dict[str, int] = {}
+    for name, awaited in parents.items():
+        if name not in waits:
+            before = max((waits.get(parent, 0) for parent in awaited), default=0)
+            waits |= dict.fromkeys(members.get(name, (name,)), before + 1)
+    return max(waits.values(), default=0)
