@@ -94,6 +94,7 @@ class ObstacleWatch:
         del self._num_refusals[launch.folder.job.name]
         if self._scheduler:
             _episode(launch).end()
+            WaitEpisode(launch.folder.run_url).end()  # the run has a driver, so it waits for no controller
 
     def tolerates(self, progress: JobProgress, launch: Launch, error: SubmissionError) -> bool:
         """Return whether a refused launch is tried again; if not, its job is given up."""

@@ -7,6 +7,7 @@ it once between them.
 """
 
 import math
+import re
 import shlex
 import time
 from typing import Any
@@ -31,6 +32,11 @@ def refusal_pause_seconds(num_refusals: int, poll_seconds: float) -> float:
     """Return the pause after so many refusals in a row."""
     backoff = Backoff(first_seconds=2 * poll_seconds, max_seconds=min(30 * poll_seconds, _MAX_PAUSE_SECONDS))
     return backoff.pause_seconds(num_refusals)
+
+
+def _shorten(error: SubmissionError) -> str:
+    """Return SLURM's own words in a refusal, without the prefixes of each line."""
+    return re.sub(r"(sbatch failed|sbatch: error|Batch job submission failed): ", "", error.got or error.what)
 
 
 class WaitEpisode:
@@ -82,7 +88,7 @@ class WaitEpisode:
 
     def tolerates(self, error: SubmissionError) -> bool:
         """Note a refusal that may pass; return whether the submission is worth another try."""
-        reason = error.got or error.what
+        reason = _shorten(error)
         cause = find_wait_cause(reason)
         name = cause.name if cause else "other"
         max_seconds = math.inf if cause and cause.passes else MAX_REFUSAL_SECONDS
@@ -96,7 +102,7 @@ class WaitEpisode:
 
     def give_up(self, error: SubmissionError) -> None:
         """Note a refusal after which nothing tries again."""
-        reason = error.got or error.what
+        reason = _shorten(error)
         text = (
             f"The scheduler will not run {self._subject} ({reason}). When that is fixed, type "
             f"`tokenmill resume {shlex.quote(self._run_url)}`."

@@ -237,3 +237,38 @@ class TestMinimal:
 
     def test_probe(self, tmp_path):
         assert probed(tmp_path).flags == {"mem": ""}
+
+
+class TestInterruptions:
+    profile = "plain"
+
+    def test_a_gang_that_stops_in_a_drained_partition(self, run, cluster, tmp_path):
+        @functools.cache
+        def stop():
+            cluster.client("scontrol", "update", "partition=cpu", "state=DRAIN")
+            cluster.client("scancel", "--signal=USR1", cluster.client("squeue", "-htR", "-o%i").strip())
+
+        def disturb():
+            if list(tmp_path.glob("run/events/obstacle-*")):
+                cluster.client("scontrol", "update", "partition=cpu", "state=UP")
+            elif folders_of(str(tmp_path / "run"))["a"].attempts():
+                stop()
+
+        gang = replace(job(ranks=1), entry="gang_entries.counting", config={"steps": 2, "holds": [0]})
+        run(gang, replace(job("b"), after=("a",)), each_poll=disturb)
+        first = [f"tokenmill-{name}-{intents(tmp_path, name)[0]['launch']}-c0" for name in "ab"]
+        states = [cluster.client("squeue", "-h", "-tall", "-o%T", f"--name={name}").strip() for name in first]
+        assert states == ["COMPLETED", "CANCELLED"]
+
+    def test_the_child_of_a_preempted_array_keeps_its_place(self, run, cluster, tmp_path):
+        @functools.cache
+        def preempt():
+            cluster.client("sbatch", "-phigh", "-N4", "--exclusive", "-t1", "-o/dev/null", "--wrap=true")
+
+        def disturb():
+            if len(folders_of(str(tmp_path / "run"))["a"].attempts()) == 2:
+                preempt()
+
+        array = job(shards=2, config={"seconds": 5})
+        run(array, replace(job("b"), after=("a",)), each_poll=disturb, partition="low")
+        assert len(intents(tmp_path, "b")) == 1
