@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.executors.array import MIN_PAUSE_SECONDS
+from tokenmill.executors.sites.billing import Charge, Quote
 from tokenmill.simulation.events import Events
 from tokenmill.simulation.scenario import Faults, Machines
 
@@ -27,6 +28,28 @@ CLASSES = {
 """Cause of death -> class of failure (see ``executors.failures``)."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class AllocationShape:
+    """The size of each SLURM job of a launch."""
+
+    num_slots: int = 1
+    num_tasks: int = 1
+    """Workers of a packed job; else one."""
+    max_replacements: int = 0
+    """Times that a killed worker is replaced within the job."""
+    quote: Quote = field(default_factory=Quote)
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class SimulatedAllocation:
+    """One SLURM job, which holds its slots until its last task has ended."""
+
+    crew: "SimulatedLaunch"
+    slots: list[int]
+    started_at: float
+    tasks: set["SimulatedTask"] = field(default_factory=set)
+
+
 @dataclass(slots=True, eq=False, repr=False)
 class SimulatedTask:
     """One array task, or all ranks of a gang."""
@@ -35,6 +58,7 @@ class SimulatedTask:
     index: int
     width: int
     """Number of slots that it occupies."""
+    allocation: SimulatedAllocation
     slots: list[int] = field(default_factory=list)
     alive: bool = True
     turn: int = 0
@@ -50,6 +74,8 @@ class SimulatedTask:
     ended_well: bool = False
     last_shard: int = -1
     """Its shard when it died."""
+    inherited_shard: int = -1
+    """The shard of the dead worker that it replaces."""
     attempt_began: float = 0.0
     record: dict[str, Any] = field(default_factory=dict)
     """Record of its attempt."""
@@ -104,6 +130,7 @@ class SimulatedLaunch:
     """Dead task -> failure class, as the scheduler would report it."""
     exclude: frozenset[str] = frozenset()
     """Nodes to avoid."""
+    shape: AllocationShape = field(default_factory=AllocationShape)
 
     @property
     def live(self) -> bool:
@@ -121,6 +148,9 @@ class Cluster:
         self.num_queued = 0
         self.num_deaths = 0
         self.wait_seconds = 0.0
+        self.peak_jobs = 0
+        self._allocations: set[SimulatedAllocation] = set()
+        self._charged = Charge()
         self._free = list(range(machines.slots - 1, -1, -1))
         self._nodes: dict[int, set[SimulatedTask]] = {}
         self._down: set[int] = set()
@@ -163,31 +193,37 @@ class Cluster:
     def _dispatch(self) -> None:
         """Give free slots to what is queued, in order; gangs that do not fit are skipped."""
         passed: list[tuple[SimulatedLaunch, int, int, float]] = []
-        while self._queue and self._free:
+        while self._queue and self._free and len(self._allocations) < (self.machines.max_jobs or math.inf):
             crew, first, end, since = self._queue.popleft()
             slots = self._take_slots(crew)
             if not slots:
                 passed.append((crew, first, end, since))
                 continue
-            task = SimulatedTask(crew, first, crew.width)
-            task.slots = slots
             self._next_start = max(self.events.now, self._next_start) + 1 / self.machines.starts_per_second
-            self.wait_seconds += self._next_start - since
-            self.events.at(self._next_start, functools.partial(self._start, task))
-            if first + 1 < end:
-                self._queue.appendleft((crew, first + 1, end, since))
+            allocation = SimulatedAllocation(crew, slots, self._next_start)
+            self._allocations.add(allocation)
+            self.peak_jobs = max(self.peak_jobs, len(self._allocations))
+            indices = range(first, min(end, first + crew.shape.num_tasks))
+            self.wait_seconds += (self._next_start - since) * len(indices)
+            self.events.at(self._next_start, functools.partial(self._start_job, allocation, indices))
+            if indices.stop < end:
+                self._queue.appendleft((crew, indices.stop, end, since))
         self._queue.extendleft(reversed(passed))
 
     def _take_slots(self, crew: SimulatedLaunch) -> list[int]:
-        """Slots for a task of a launch; none if there are too few."""
+        """Slots for a job of a launch; none if there are too few.
+
+        Where nodes are whole, slots are taken and returned node by node, so those of a node stay together.
+        """
+        count = crew.shape.num_slots
         if not crew.exclude:
-            slots = self._free[-crew.width :] if crew.width <= len(self._free) else []
+            slots = self._free[-count:] if count <= len(self._free) else []
             del self._free[len(self._free) - len(slots) :]
         else:
             good = [slot for slot in self._free if self._name(slot) not in crew.exclude]
-            slots = good[-crew.width :] if crew.width <= len(good) else []
-            for slot in slots:
-                self._free.remove(slot)
+            slots = good[-count:] if count <= len(good) else []
+            taken = set(slots)
+            self._free = [slot for slot in self._free if slot not in taken]
         self._used.update(slots)
         return slots
 
@@ -196,18 +232,35 @@ class Cluster:
 
     # tasks
 
+    def _start_job(self, allocation: SimulatedAllocation, indices: range) -> None:
+        crew = allocation.crew
+        self.num_queued -= len(indices)
+        if crew.token not in self.crews:  # cancelled meanwhile
+            self._release(allocation)
+            self._dispatch()
+            return
+        num_slots = len(allocation.slots)
+        for number, index in enumerate(indices):
+            first = number * num_slots // crew.shape.num_tasks
+            slots = allocation.slots[first : first + num_slots // crew.shape.num_tasks]
+            self._start(SimulatedTask(crew, index, crew.width, allocation, slots))
+        if crew.shape.num_tasks > 1 and self.faults.preemptions_per_task_hour:
+            seconds = self.rng.expovariate(self.faults.preemptions_per_task_hour / 3600)
+            self.events.after(seconds, functools.partial(self._preempt, allocation))
+
+    def _preempt(self, allocation: SimulatedAllocation) -> None:
+        for task in sorted(allocation.tasks, key=lambda task: task.index):
+            self.die(task, "preempted")
+
     def _start(self, task: SimulatedTask) -> None:
         crew = task.crew
-        self.num_queued -= 1
-        if crew.token not in self.crews:  # cancelled meanwhile
-            self._release_slots(task)
-            return
+        task.allocation.tasks.add(task)
         self.num_running += task.width
         crew.tasks.add(task)
         for slot in task.slots:
             self._nodes.setdefault(slot // self.machines.slots_per_node, set()).add(task)
         task.since = self.events.now
-        task.deadline = self.events.now + crew.time_seconds
+        task.deadline = task.allocation.started_at + crew.time_seconds
         slow = self.faults.slow_task_share and self.rng.random() < self.faults.slow_task_share
         task.factor = self.faults.slow_factor if slow else 1.0
         self._draw_death(task)
@@ -219,8 +272,10 @@ class Cluster:
             "killed": self.faults.kills_per_task_hour * task.width / 3600,
             "preempted": self.faults.preemptions_per_task_hour * task.width / 3600,
         }
+        if task.crew.shape.num_tasks > 1:  # the workers of a job are preempted together
+            del rates["preempted"]
         limits = {cause: self.rng.expovariate(rate) for cause, rate in rates.items() if rate}
-        limits["timeout"] = task.crew.time_seconds
+        limits["timeout"] = task.crew.time_seconds - (self.events.now - task.allocation.started_at)
         cause = min(limits, key=limits.__getitem__)
         die = functools.partial(self.die, task, cause)
         self.events.after(limits[cause], functools.partial(_if_alive, task, die))
@@ -231,14 +286,21 @@ class Cluster:
         task.last_shard = task.shard
         task.crew.ends[task.index] = CLASSES[cause]
         task.crew.interrupt(task, cause)
-        self.end(task, failed=True, died=True)
+        crew = task.crew
+        is_replaced = cause == "killed" and task.index // crew.num_tasks < crew.shape.max_replacements
+        if is_replaced:
+            crew.left += 1
+            successor = SimulatedTask(crew, task.index + crew.num_tasks, 1, task.allocation, task.slots)
+            successor.inherited_shard = task.last_shard
+            self._start(successor)
+        self.end(task, failed=not is_replaced, died=True)
 
     def host(self, task: SimulatedTask) -> str:
         """Name of the node of a task."""
         return self._name(task.slots[0])
 
     def end(self, task: SimulatedTask, *, failed: bool = False, died: bool = False) -> None:
-        """End a task: its slots are free again, unless their node is down."""
+        """End a task; after the last of a job its slots are free again, unless their node is down."""
         if not task.alive:
             return
         task.alive = False
@@ -250,18 +312,30 @@ class Cluster:
         crew.failed = crew.failed or failed
         crew.left -= 1
         self.num_running -= task.width
-        self._release_slots(task)
+        for slot in task.slots:
+            self._nodes[slot // self.machines.slots_per_node].discard(task)
+        task.allocation.tasks.discard(task)
+        if not task.allocation.tasks:
+            self._release(task.allocation)
         self._check_children(crew)
         if self._queue:
             self._dispatch()
 
-    def _release_slots(self, task: SimulatedTask) -> None:
-        for slot in task.slots:
-            node = slot // self.machines.slots_per_node
-            self._nodes.get(node, set()).discard(task)
+    def _release(self, allocation: SimulatedAllocation) -> None:
+        self._allocations.remove(allocation)
+        self._charged += self._charge(allocation)
+        for slot in allocation.slots:
             self._used.discard(slot)
-            if node not in self._down:
+            if slot // self.machines.slots_per_node not in self._down:
                 self._free.append(slot)
+
+    def _charge(self, allocation: SimulatedAllocation) -> Charge:
+        return allocation.crew.shape.quote.charge(max(0.0, self.events.now - allocation.started_at))
+
+    def bill(self) -> Charge:
+        """Return the charge for all jobs up to now."""
+        running = sorted(self._allocations, key=lambda each: each.started_at)
+        return sum(map(self._charge, running), self._charged)
 
     def _check_children(self, crew: SimulatedLaunch) -> None:
         if crew.live:

@@ -1,11 +1,17 @@
 """The executor of a simulation, which behaves like a scheduler towards the driver."""
 
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from tokenmill.errors import ConfigError
+from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize, PackingRules
+from tokenmill.executors.backends.slurm.packing.pool import MAX_REPLACEMENTS
 from tokenmill.executors.backends.slurm.script import chunks_of
+from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch, record_intent
-from tokenmill.simulation.cluster import Cluster
+from tokenmill.executors.sites.billing import GPU, Quote, parse_weights
+from tokenmill.simulation.cluster import AllocationShape, Cluster
 from tokenmill.simulation.tasks import SimulatedJob
 
 __all__: list[str] = []
@@ -22,6 +28,25 @@ class SimulatedExecutor:
         self.poll_seconds = cluster.machines.poll_seconds
         self.settle_seconds = cluster.machines.settle_seconds
         self.calls: Counter[str] = Counter()
+        machines = cluster.machines
+        self._rules = PackingRules(
+            node=NodeSize(
+                machines.slots_per_node,
+                machines.memory_bytes_per_node,
+                machines.gpus_per_node,
+                machines.whole_nodes,
+            ),
+            is_forced=machines.packing == "always",
+            max_tasks=machines.max_tasks,
+            max_running=machines.max_jobs or math.inf,
+            max_nodes=max(1, machines.slots // machines.slots_per_node),
+        )
+
+    def count_tasks(self, resources: Resources, num_shards: int) -> int:
+        """Return the workers of a launch, by the rules of the slurm executor."""
+        if self.cluster.machines.packing == "never":
+            return self.num_tasks(resources.tasks_for(num_shards))
+        return self._rules.count_tasks(resources, num_shards)
 
     def num_tasks(self, wanted: int) -> int:
         """At most the cluster's limit."""
@@ -37,10 +62,48 @@ class SimulatedExecutor:
         known = self.cluster.crews
         after = tuple(known[parent.token] for parent in launch.after if parent.token in known)
         crew = self.jobs[launch.folder.job.name].crew(launch, after)
-        chunks = chunks_of(launch, self.cluster.machines.max_array_size)
+        crew.shape = self._find_shape(launch, crew.width)
+        per_array = self.cluster.machines.max_array_size * crew.shape.num_tasks
+        chunks = chunks_of(launch, per_array)
         self.calls["sbatch"] += len(chunks)
         arrays = [(chunk.first_task, 1 if crew.width > 1 else chunk.num_tasks) for chunk in chunks]
         self.cluster.submit(crew, arrays)
+
+    def _find_shape(self, launch: Launch, num_ranks: int) -> AllocationShape:
+        """Return the size of a launch's SLURM jobs; raises ``ConfigError`` if no whole node holds a task."""
+        asked = launch.asked
+        node = self._rules.node
+        capacity = node.count_workers(asked)
+        if node.is_whole and not capacity:
+            raise ConfigError(
+                "a task is larger than a node of the scenario",
+                where=f"job {launch.folder.job.name}",
+                got=f"cpus={asked.cpus}, memory_bytes={asked.memory_bytes}, gpus={asked.gpus}",
+                fix="--sim-set machines.KEY=VALUE for slots_per_node, memory_bytes_per_node or gpus_per_node",
+            )
+        packing = None
+        if launch.folder.job.layout == "array" and self.cluster.machines.packing != "never":
+            packing = self._rules.pack(asked, launch.num_tasks)
+        if packing:
+            num_nodes = packing.nodes_per_job
+            num_held = packing.workers_per_job
+        else:
+            per_node = asked.tasks_per_node or max(1, min(capacity, num_ranks))
+            num_nodes = math.ceil(num_ranks / per_node) + asked.spare_nodes
+            num_held = num_ranks + asked.spare_nodes * per_node
+        tres = {"cpu": num_held * asked.mean_cpus, GPU: num_held * asked.mean_gpus, "node": num_nodes}
+        tres["mem"] = num_held * asked.memory_bytes / 2**20
+        num_slots = num_held if packing else num_ranks
+        if node.is_whole:
+            num_slots = num_nodes * node.cores
+            tres |= {"cpu": num_slots, GPU: max(tres[GPU], num_nodes * node.gpus)}
+        weights = parse_weights(self.cluster.machines.billing_weights or {"cpu": 1})
+        return AllocationShape(
+            num_slots=num_slots,
+            num_tasks=num_held if packing else 1,
+            max_replacements=MAX_REPLACEMENTS if packing else 0,
+            quote=Quote(tres=tres, site_weights=weights),
+        )
 
     def live(self, launches: Sequence[Launch]) -> set[str]:
         """Launches with a task that runs or is queued."""

@@ -2,8 +2,10 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Literal
 
 from tokenmill.errors import ConfigError
+from tokenmill.executors.sites.billing import check_weights
 from tokenmill.values import check_range
 
 __all__ = ["Compare", "Durations", "Faults", "JobWorkload", "Machines", "Scenario"]
@@ -63,7 +65,7 @@ class Machines:
     slots: int = 1000
     """Tasks that can run at a time: what the site and other users leave."""
     slots_per_node: int = 16
-    """Tasks on one node."""
+    """Tasks on one node; its cores, where nodes are whole or workers are packed."""
     max_tasks: int = 20_000
     """Maximum array tasks in one launch of a job."""
     max_array_size: int = 1000
@@ -84,12 +86,34 @@ class Machines:
     """Seconds for which a launch must be out of the queue before the controller treats it as ended."""
     sees_processes: bool = False
     """All nodes are one machine: tasks see at once that the process of another is gone."""
+    whole_nodes: bool = False
+    """Whether every SLURM job is given, and billed for, whole nodes."""
+    memory_bytes_per_node: int = 0
+    """Memory of a node in bytes, which limits the workers that are packed on it; 0: no limit."""
+    gpus_per_node: int = 0
+    """GPUs of a node."""
+    max_jobs: int = 0
+    """SLURM jobs that may run at a time; 0: no limit."""
+    packing: Literal["auto", "always", "never"] = "auto"
+    """Whether a SLURM job runs many workers, as in a site's file."""
+    billing_weights: Mapping[str, float | str] = field(default_factory=dict)
+    """Weights as in a site's file, which are added up; empty: cores are billed."""
 
     def __post_init__(self) -> None:
         check_range(self, "slots", "slots_per_node", "max_tasks", "max_array_size", at_least=1)
         check_range(self, "queue_wait_seconds", "queue_wait_sigma", at_least=0)
         check_range(self, "start_seconds", "call_seconds", "settle_seconds", at_least=0)
         check_range(self, "starts_per_second", "poll_seconds", at_least=0.001)
+        check_range(self, "memory_bytes_per_node", "gpus_per_node", "max_jobs", at_least=0)
+        check_weights(self.billing_weights)
+        if self.whole_nodes and self.slots % self.slots_per_node:
+            raise ConfigError(
+                "the slots are not a number of whole nodes",
+                where="slots",
+                expected=f"a multiple of slots_per_node, {self.slots_per_node}",
+                got=str(self.slots),
+                fix=f"--sim-set machines.slots={self.slots + -self.slots % self.slots_per_node}",
+            )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -18,6 +18,7 @@ from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import input_files
 from tokenmill.executors.plan import make_plan
 from tokenmill.executors.planning.forecast import JobSize
+from tokenmill.executors.sites.billing import Charge
 from tokenmill.simulation.cluster import Cluster
 from tokenmill.simulation.events import Events
 from tokenmill.simulation.executor import SimulatedExecutor
@@ -116,6 +117,10 @@ class Outcome:
     """Every job that began."""
     seconds: float = 0.0
     """Seconds that the simulation itself took."""
+    billed: Charge = field(default_factory=Charge)
+    """Hours of all that was allocated, the idle cores of whole nodes included."""
+    peak_jobs: int = 0
+    """Most SLURM jobs that ran at a time."""
 
     @property
     def waste_share(self) -> float:
@@ -232,6 +237,8 @@ class _Run:
                     (moment.seconds, spent) for moment, spent in zip(self.moments, self.ticks, strict=True)
                 ],
             ),
+            billed=self.executor.cluster.bill(),
+            peak_jobs=self.executor.cluster.peak_jobs,
             moments=self.moments,
             failures=self.driver.failures(),
             jobs=[self._span(name, folder) for name, folder in self.folders.items() if folder.pulses],

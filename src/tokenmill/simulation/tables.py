@@ -66,6 +66,9 @@ def summary(outcome: Outcome) -> list[tuple[str, str]]:
         ("attempts", attempts),
         ("tasks that died", f"{outcome.deaths:,}"),
         ("waited in the queue", f"{outcome.queue_hours:,.1f} task-hours"),
+        ("SLURM jobs at a time", f"at most {outcome.peak_jobs:,}"),
+        ("allocated", f"{outcome.billed.core_hours:,.1f} core-hours"),
+        ("billed", f"{outcome.billed.billing_hours:,.1f} billing-hours"),
     ]
 
 
@@ -109,6 +112,7 @@ COMPARISON_COLUMNS = (
     "launches",
     "sbatch",
     "file calls/s",
+    "billed",
 )
 
 
@@ -125,4 +129,5 @@ def comparison_row(variant: Variant) -> tuple[str, ...]:
         str(outcome.launches),
         str(outcome.load.scheduler_calls.get("sbatch", 0)),
         units.si(outcome.load.peak_operations_per_second),
+        f"{outcome.billed.billing_hours:,.1f}",
     )

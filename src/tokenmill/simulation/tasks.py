@@ -132,10 +132,15 @@ class SimulatedJob:
             self._silent.clear()
         self.folder.pulses.setdefault(token, {})[task.index] = task
         task.began_at = self.setting.events.now
-        task.position = task.index * size // max(1, task.crew.num_tasks)
+        task.position = task.index % task.crew.num_tasks * size // task.crew.num_tasks
         task.scanned = 0
         self._count_calls("list", 3 + size // _PER_FOLDER)
-        self._next(task)
+        shard = task.inherited_shard
+        if shard in self._silent and self.folder.taken[token].get(shard, 0) < MAX_TAKEOVERS:
+            del self._silent[shard]
+            self._attempt(task, shard, self.folder.taken[token].get(shard, 0) + 1)
+        else:
+            self._next(task)
 
     def interrupt(self, task: SimulatedTask, cause: str) -> None:
         """Handle a task's death; others may take over its shard after the lease expires."""

@@ -1,0 +1,74 @@
+"""Simulated whole nodes, packed workers, limits on jobs, and the hours that they are billed."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tokenmill.errors import ConfigError
+from tokenmill.executors.job import Job, Recipe, Resources
+from tokenmill.simulation.scenario import Durations, Faults, JobWorkload, Machines, Scenario
+from tokenmill.simulation.simulate import Outcome, simulate
+
+MACHINES = Machines(slots=256, slots_per_node=8, starts_per_second=1000, start_seconds=0, poll_seconds=60)
+JOB = Job(
+    name="work", entry="x.y", inputs={"in": "pages"}, resources=Resources(tasks=32, time_seconds=36_000)
+)
+
+
+def run(job: Job = JOB, faults: Faults | None = None, **machines: Any) -> Outcome:
+    """Simulate 16 core-hours of work in 64 shards."""
+    work = JobWorkload(num_shards=64, durations=Durations(mean_seconds=900, sigma=0))
+    scenario = Scenario(machines=replace(MACHINES, **machines), default=work, faults=faults or Faults())
+    outcome = simulate(Recipe(name="r", inputs={"pages": ("/not/there",)}, jobs=(job,)), scenario)
+    assert outcome.state == "complete"
+    return outcome
+
+
+@pytest.mark.parametrize(
+    ("machines", "num_jobs", "hours"),
+    [
+        ({}, 32, 16),
+        ({"whole_nodes": True}, 4, 16),
+        ({"whole_nodes": True, "packing": "never"}, 32, 128),
+        ({"whole_nodes": True, "max_jobs": 5}, 2, 16),
+        ({"whole_nodes": True, "max_tasks": 4}, 4, 16),
+        ({"whole_nodes": True, "memory_bytes_per_node": 4 * JOB.resources.memory_bytes}, 8, 32),
+        ({"whole_nodes": True, "gpus_per_node": 4, "billing_weights": {"gres/gpu": 1}}, 4, 8),
+    ],
+)
+def test_what_is_allocated_is_billed(machines: dict[str, Any], num_jobs: int, hours: float) -> None:
+    outcome = run(**machines)
+    assert (outcome.peak_jobs, outcome.billed.billing_hours) == (num_jobs, pytest.approx(hours, rel=0.02))
+
+
+def test_a_limit_on_jobs_slows_only_workers_that_are_not_packed() -> None:
+    single = run(max_jobs=8, packing="never")
+    assert single.peak_jobs == 8
+    assert single.makespan_seconds > 3.5 * run(max_jobs=8).makespan_seconds
+
+
+def test_spare_nodes_are_billed() -> None:
+    gang = replace(JOB, layout="gang", resources=replace(JOB.resources, tasks=16, spare_nodes=1))
+    assert run(gang, whole_nodes=True).billed.core_hours == pytest.approx(24 / 4, rel=0.01)
+
+
+def test_a_killed_worker_is_replaced_in_its_job() -> None:
+    outcome = run(faults=Faults(kill_seconds=(100,)), whole_nodes=True)
+    assert (outcome.deaths, outcome.launches) == (1, 1)
+    assert outcome.makespan_seconds < 2100
+    assert outcome.billed.core_hours > sum(outcome.core_hours.values())
+
+
+@pytest.mark.parametrize("faults", [Faults(preemptions_per_task_hour=2), Faults(node_losses_per_node_hour=2)])
+def test_the_workers_of_a_node_are_lost_together(faults: Faults) -> None:
+    outcome = run(faults=faults, whole_nodes=True)
+    assert outcome.deaths >= 8
+    assert outcome.billed.core_hours >= 0.999 * sum(outcome.core_hours.values()) > 16
+
+
+def test_impossible_nodes_are_refused() -> None:
+    with pytest.raises(ConfigError, match=r"machines\.slots=16"):
+        run(whole_nodes=True, slots=9)
+    with pytest.raises(ConfigError, match="larger than a node"):
+        run(whole_nodes=True, memory_bytes_per_node=1)
