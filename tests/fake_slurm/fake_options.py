@@ -11,7 +11,7 @@ FLAGS: dict[str, set[str]] = {
     "squeue": {"me", "noheader", "array", "all"},
     "sacct": {"noheader", "parsable", "parsable2", "allocations", "allusers", "duplicates", "array"},
     "scancel": {"me", "quiet", "batch", "full"},
-    "srun": {"label", "unbuffered", "exact", "overlap", "kill-on-bad-exit", "exclusive"},
+    "srun": {"label", "unbuffered", "exact", "overlap", "kill-on-bad-exit", "exclusive", "no-kill"},
     "sinfo": {"noheader", "Node", "long", "all"},
     "scontrol": {"oneliner", "quiet", "all"},
 }

@@ -150,11 +150,11 @@ def _columns(text: str, fields: dict[str, str]) -> str:
     return re.sub(r"%(\.?)(\d*)([a-zA-Z])", column, text)
 
 
-SQUEUE_LETTERS = "iAFKjTtrREuPNDCMlZok"
+SQUEUE_LETTERS = "iAFKjTtrREuPNDCMlZokL"
 SQUEUE_NAMES = [
     *("JOBID", "JOBID", "ARRAY_JOB_ID", "ARRAY_TASK_ID", "NAME", "STATE", "ST", "REASON", "NODELIST(REASON)"),
     *("DEPENDENCY", "USER", "PARTITION", "NODELIST", "NODES", "CPUS", "TIME", "TIME_LIMIT", "WORK_DIR"),
-    *("COMMAND", "COMMENT"),
+    *("COMMAND", "COMMENT", "TIME_LEFT"),
 ]
 
 
@@ -174,6 +174,7 @@ def _squeue_fields(queue: Queue, group: list[Entry]) -> dict[str, str]:
         *(str(max(1, job.cpus) * max(1, job.num_tasks)), f"{seconds // 60}:{seconds % 60:02}"),
         *(str(int(job.time_seconds)) if job.time_seconds else "UNLIMITED", job.folder, job.script),
         job.comment or "(null)",
+        f"0:{max(0, int(job.time_seconds) - seconds):02}" if job.time_seconds else "UNLIMITED",
     ]
     return dict(zip(SQUEUE_LETTERS, values, strict=True))
 

@@ -121,6 +121,11 @@ def make_executor(
     return executor
 
 
+def make_idle_executor(placement: PlacementOptions) -> Executor:
+    """As ``make_executor``, for a command that starts no task: it may need a queue, but no allocation."""
+    return make_executor(placement, only_look=placement.executor == AllocationExecutor.name)
+
+
 def _is_required(parameter: inspect.Parameter | None) -> bool:
     return parameter is not None and parameter.default is parameter.empty
 

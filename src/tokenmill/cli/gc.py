@@ -8,7 +8,7 @@ import typer
 
 from tokenmill import recipes
 from tokenmill.api.options import print_warning
-from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.api.placement import PlacementOptions, load_placement, make_idle_executor
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.quota.intermediates import with_release
@@ -41,7 +41,7 @@ def gc(
     """Remove files left by dead attempts, and fold the records and logs of finished shards into few files."""
     run = read_run(run_dir)
     released: list[ReleasedPort] = []
-    executor = make_executor(load_placement(run_dir, placement))
+    executor = make_idle_executor(load_placement(run_dir, placement))
     with collect_left() as left:
         if release:  # first: under a full quota it makes room for the archives
             confirm_run(run_dir)  # the entries are imported

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from tokenmill import storage
-from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, site_of
+from tokenmill.api.placement import PlacementOptions, load_placement, make_idle_executor, site_of
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.queues import on_route, queue_access
@@ -72,7 +72,7 @@ def nodes(
 
 def _change(run_url: str, exclude: str, clear: str, placement: PlacementOptions) -> None:
     """Change the list, and pass the change on to the run's queued jobs."""
-    executor = make_executor(placement)
+    executor = make_idle_executor(placement)
     if not isinstance(executor, ChoosesNodes):
         raise ConfigError(
             "the executor of this run cannot choose its nodes", where=run_url, got=executor.name

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from tokenmill.api.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.api.placement import PlacementOptions, load_placement, make_idle_executor
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.html import units
 from tokenmill.operations.progress import verify_progress
@@ -33,7 +33,7 @@ def verify(
     withdrawn: list[str] = []
     num_unreadable = sum(damage.is_unreadable for damage in damages)
     if repair and len(damages) > num_unreadable:
-        withdrawn = withdraw(run_dir, damages, make_executor(load_placement(run_dir, placement)))
+        withdrawn = withdraw(run_dir, damages, make_idle_executor(load_placement(run_dir, placement)))
         withdrawn.append(f"`tokenmill resume {shlex.quote(run_dir)}` makes it again")
     lines = [f"{one.job}{'' if one.shard is None else f'/{one.shard}'} {one.file}" for one in damages]
     messages = [f"{line} {one.problem}" for line, one in zip(lines, damages, strict=True)] + withdrawn

@@ -194,7 +194,8 @@ def print_plan(previews: Sequence[JobPreview], last: str) -> None:
         note = shown if preview.shards is None and preview.arrays else ""
         for number, script in enumerate(preview.scripts, 1):
             of = f", {number} of {len(preview.scripts)}" if len(preview.scripts) > 1 else ""
-            print(f"--- {preview.name}{of}{note}\n{script.rstrip()}\n")
+            names = ", ".join(preview.group.jobs) if preview.group else preview.name
+            print(f"--- {names}{of}{note}\n{script.rstrip()}\n")
     columns = ["job", "state", "after", "shards", "tasks", "shards a task", *["arrays"] * has_arrays]
     print_table([*columns, "core-hours asked", "identity"], rows)
     print(f"\n{last}")

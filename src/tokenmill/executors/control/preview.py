@@ -4,11 +4,13 @@ import re
 from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
+from tokenmill.executors.control.sharing import OpenJob, SharesAllocations
 from tokenmill.executors.graph import Node, lay_out
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor, Launch
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.forecast import Forecast, JobSize, granted_resources, num_tasks_of
+from tokenmill.executors.planning.groups import JobGroup
 from tokenmill.executors.quota.restore import jobs_to_do
 
 __all__ = ["JobPreview", "preview_recipe"]
@@ -45,6 +47,8 @@ class JobPreview:
     """Input, shards and work, as the workloads of the jobs suggest."""
     gpu_hours: float = 0.0
     """GPUs of the same request."""
+    group: JobGroup | None = None
+    """The jobs with which it shares an allocation; the first of them has the script and the request."""
 
     @property
     def shards_per_task(self) -> float | None:
@@ -56,18 +60,38 @@ def preview_recipe(recipe: Recipe, run_url: str, executor: Executor) -> list[Job
     """Dry run: what ``run_recipe`` would do; nothing is written or submitted."""
     nodes = lay_out(recipe, storage.absolute(run_url))
     forecast, to_do = Forecast(nodes), jobs_to_do(nodes)
-    return [
-        _preview(recipe, node, forecast.size(name), executor, complete=name not in to_do)
-        for name, node in nodes.items()
-    ]
+    previews: dict[str, JobPreview] = {}
+    jobs: dict[str, OpenJob] = {}
+    for name, node in nodes.items():
+        size = forecast.size(name)
+        launch = _build_launch(recipe, node, size, executor)
+        previews[name] = _preview(launch, node, size, executor, complete=name not in to_do)
+        if name in to_do:
+            jobs[name] = OpenJob(node, launch, size)
+    if isinstance(executor, SharesAllocations):
+        for group in executor.sharing.group(jobs):
+            for name, tasks in zip(group.jobs, group.num_tasks, strict=True):
+                member = replace(previews[name], group=group, tasks=tasks)
+                previews[name] = replace(member, scripts=(), arrays=(), core_hours=0.0, gpu_hours=0.0)
+            script, core_hours, gpu_hours = executor.sharing.preview(group, jobs)
+            first = previews[group.jobs[0]]
+            previews[first.name] = replace(
+                first, scripts=(script,), core_hours=core_hours, gpu_hours=gpu_hours
+            )
+    return list(previews.values())
 
 
-def _preview(recipe: Recipe, node: Node, size: JobSize, executor: Executor, *, complete: bool) -> JobPreview:
+def _build_launch(recipe: Recipe, node: Node, size: JobSize, executor: Executor) -> Launch:
     job = replace(node.job, resources=granted_resources(node.job, size, executor))
     tasks = num_tasks_of(job, size.shards_to_queue(job), executor)
     folder = JobFolder(node.folder.url)
     folder.job = job  # job.yaml need not exist
-    launch = Launch(token=PREVIEW_TOKEN, folder=folder, num_tasks=tasks, recipe=recipe)
+    return Launch(token=PREVIEW_TOKEN, folder=folder, num_tasks=tasks, recipe=recipe)
+
+
+def _preview(launch: Launch, node: Node, size: JobSize, executor: Executor, *, complete: bool) -> JobPreview:
+    job = launch.folder.job
+    tasks = launch.num_tasks
     scripts = () if complete else tuple(executor.preview(launch))
     num_held = tasks
     if job.resources.spare_nodes and scripts and (held := _NUM_TASKS.search(scripts[0])):

@@ -34,8 +34,8 @@ class GroupSubmitter(Protocol):
     def group(self, jobs: Mapping[str, OpenJob]) -> list[JobGroup]:
         """Choose the jobs that share; ``jobs`` are in order of the graph."""
 
-    def preview(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> str:
-        """Return the script that would be submitted."""
+    def preview(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> tuple[str, float, float]:
+        """Return the script that would be submitted, and the core-hours and GPU-hours that it asks for."""
 
     def submit(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> list[Launch]:
         """Queue a group and return a launch for each job; none if the first is to be submitted alone."""

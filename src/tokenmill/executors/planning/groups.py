@@ -5,7 +5,7 @@ starts no later than its first job would, and groups never wait for each other i
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from tokenmill.executors.job import Job
@@ -76,9 +76,11 @@ class JobGroup:
     """Jobs that share one allocation, which is requested in the section of the first."""
 
     jobs: tuple[str, ...]
+    num_tasks: tuple[int, ...]
+    """The tasks of each job for which the nodes have room."""
     num_nodes: int
     seconds: float
-    """Expected time."""
+    """Expected time of the jobs whose work is known; of a trainer, its time limit."""
     time_seconds: int
     """Time limit."""
     is_concurrent: bool = False
@@ -121,10 +123,12 @@ def _add_followers(first: JobDemand, others: Sequence[JobDemand], awaited: set[s
         if is_ready and other.section == first.section and _is_worthwhile([*members, other]):
             members.append(other)
     num_nodes = max(1, *(each.count_nodes() for each in members))
-    seconds = sum(each.estimate_seconds(num_nodes) for each in members)
-    limit = max(round(_TIME_MARGIN * seconds), *(each.time_seconds for each in members))
+    with_margin = _TIME_MARGIN * sum(each.estimate_seconds(num_nodes) for each in members)
+    limit = max(round(with_margin), *(each.time_seconds for each in members))
+    num_tasks = tuple(min(each.num_tasks, num_nodes * each.tasks_per_node) for each in members)
+    seconds = sum(each.estimate_seconds(num_nodes) for each in members if each.work_seconds)
     names = tuple(each.name for each in members)
-    return JobGroup(jobs=names, num_nodes=num_nodes, seconds=seconds, time_seconds=limit)
+    return JobGroup(jobs=names, num_tasks=num_tasks, num_nodes=num_nodes, seconds=seconds, time_seconds=limit)
 
 
 def _is_worthwhile(members: Sequence[JobDemand]) -> bool:
@@ -152,6 +156,7 @@ def _add_samplers(trainer: JobDemand, demands: Sequence[JobDemand], awaited: set
             num_nodes += num_more
     return JobGroup(
         jobs=tuple(each.name for each in members),
+        num_tasks=tuple(each.num_tasks for each in members),
         num_nodes=num_nodes,
         seconds=trainer.time_seconds,
         time_seconds=trainer.time_seconds,
@@ -159,7 +164,7 @@ def _add_samplers(trainer: JobDemand, demands: Sequence[JobDemand], awaited: set
     )
 
 
-def count_waits(parents: Mapping[str, Sequence[str]], groups: Sequence[JobGroup]) -> int:
+def count_waits(parents: Mapping[str, Sequence[str]], groups: Iterable[JobGroup]) -> int:
     """Return the most waits in the queue that follow each other.
 
     ``parents`` has the incomplete jobs, in order of the graph.

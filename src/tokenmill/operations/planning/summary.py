@@ -12,6 +12,7 @@ from tokenmill.executors.frozen.snapshot import estimate_snapshot_bytes
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate, problem_text
+from tokenmill.executors.planning.groups import JobGroup, count_waits
 from tokenmill.html import units
 from tokenmill.native.ahead import needs_compiling
 from tokenmill.operations.planning.needs import JobNeeds, Machine, estimate_needs, find_machine, wall_seconds
@@ -54,6 +55,10 @@ class PlanSummary:
     stops: tuple[str, ...]
     """Reasons why the run would be refused or is expected to fail."""
     warnings: tuple[str, ...]
+    num_waits: int = 0
+    """Waits in the queue that follow each other, if no job has to be submitted again."""
+    groups: tuple[JobGroup, ...] = ()
+    """The jobs that share allocations."""
 
 
 def summarize_plan(
@@ -80,6 +85,8 @@ def summarize_plan(
     free_bytes = disk.f_bavail * disk.f_frsize if disk else None
     stops, warnings = _find_obstacles(needs, estimates, machine)
     minor = [name for name, each in needs.items() if not each.duration and name not in main]
+    groups = tuple(dict.fromkeys(each.group for each in previews if each.group))
+    parents = {each.name: each.parents for each in previews if each.name in needs}
     return PlanSummary(
         num_jobs=len(previews),
         num_complete=len(previews) - len(needs),
@@ -90,6 +97,8 @@ def summarize_plan(
         basis=longest.duration.basis if longest and longest.duration else "",
         not_estimated=(*main, *minor),
         is_queued=executor.queues,
+        num_waits=count_waits(parents, groups) if executor.queues else 0,
+        groups=groups,
         needs_compiling=needs_compiling([(each.job.entry, each.job.config) for each in needs.values()]),
         runs_on=_describe_place(executor, machine) + _describe_request(needs, estimates, machine),
         disk_bytes=disk_bytes,

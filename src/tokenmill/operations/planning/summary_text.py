@@ -42,6 +42,8 @@ def format_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) -
         for index, text in enumerate(_describe_time(summary, recipe)):
             lines += _wrap("" if index else "time", text, 1)
         lines += _wrap("on", summary.runs_on, 2)
+        if summary.groups:
+            lines += _wrap("queue", _describe_groups(summary), 1)
         lines += _wrap("disk", _describe_disk(summary, recipe), 1)
         lines += _wrap("cost", _describe_cost(summary), 1)
     messages = [("stops", text) for text in summary.stops or ["nothing found"]]
@@ -57,6 +59,12 @@ def format_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) -
     if not has_details:
         lines.append(f"Nothing was run. --details shows {rest}tables and scripts.")
     return lines, cut
+
+
+def _describe_groups(summary: PlanSummary) -> str:
+    num_jobs = sum(len(group.jobs) for group in summary.groups)
+    allocations = units.counted(len(summary.groups), "allocation")
+    return f"{units.counted(summary.num_waits, 'wait')}; {num_jobs} jobs share {allocations}"
 
 
 def _wrap(label: str, text: str, max_lines: int | None) -> list[str]:
@@ -89,7 +97,7 @@ def _describe_time(summary: PlanSummary, recipe: Recipe) -> list[str]:
     if recipe.budget and not recipe.sweep:
         total += f" (budget: {_round_time(recipe.budget.seconds)})"
     if summary.is_queued:
-        total += ", plus waits in the queue"
+        total += f", plus {units.counted(summary.num_waits, 'wait')} in the queue"
     elif summary.needs_compiling:
         total += ", plus some minutes to compile, once"
     lines = [total]

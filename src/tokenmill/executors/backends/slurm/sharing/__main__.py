@@ -10,13 +10,14 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import JobError, TokenmillError
 from tokenmill.executors import worker
+from tokenmill.executors.backends.slurm.obstacles.dependents import withdraw_dependents
 from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
 from tokenmill.executors.backends.slurm.sharing.executor import AllocationExecutor
 from tokenmill.executors.backends.slurm.sharing.held import HeldAllocation
 from tokenmill.executors.control.driver import Driver
 from tokenmill.executors.control.polling import poll_until_done
 from tokenmill.executors.graph import Node
-from tokenmill.executors.launch import Launch, record_intent
+from tokenmill.executors.launch import STOPPED_MARK, Launch, record_intent
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.sites.site import Site
 from tokenmill.values import build
@@ -44,7 +45,7 @@ class _GroupExecutor(AllocationExecutor):
 
 
 def drive_group(url: str) -> int:
-    """Run the jobs that an ``allocation.json`` names; return 0 only if all are complete."""
+    """Run the jobs that an ``allocation.json`` names; return an exit code as a worker does."""
     record = storage.read_json(url)
     if not all(JobFolder(parent).publish_manifest() for parent in record["awaited"]):
         _log.warning("the jobs before this group have left the queue with work to do")
@@ -58,12 +59,19 @@ def drive_group(url: str) -> int:
         nodes[name] = Node(
             job=folder.job, identity=identity, folder=folder, sources=folder.sources, parents=parents
         )
-    driver = Driver(nodes, _GroupExecutor(record))
+    executor = _GroupExecutor(record)
+    driver = Driver(nodes, executor)
     try:
         poll_until_done(driver, folder.run_url, lambda statuses: None, None)
-    except (KeyboardInterrupt, JobError):
-        _log.warning("the allocation ends; the run's driver submits what is left")
+    except KeyboardInterrupt:
         return worker.EXIT_STOPPED
+    except JobError:
+        if not executor.held.is_ending:
+            raise
+        _log.warning("the allocation ends; the run's driver submits what is left")
+        for node in nodes.values():
+            storage.write_atomic(node.folder.at("submissions", record["token"], STOPPED_MARK), b"")
+        return worker.EXIT_DONE if withdraw_dependents(executor.held.job_id) else worker.EXIT_STOPPED
     for failure in driver.failures():
         _log.warning("%s", failure)
     return worker.EXIT_DONE if all(node.folder.manifest() for node in nodes.values()) else worker.EXIT_FAILED

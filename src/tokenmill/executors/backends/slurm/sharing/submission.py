@@ -164,9 +164,11 @@ class SlurmGroups:
         )
         return request, request.build_script(list(parent_ids), executor.code.snapshot(first))
 
-    def preview(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> str:
+    def preview(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> tuple[str, float, float]:
         """As ``GroupSubmitter.preview``."""
-        return self._build(group, jobs)[1]
+        request, script = self._build(group, jobs)
+        node_hours = request.num_nodes * request.time_seconds / 3600
+        return script, node_hours * request.node.cores, node_hours * request.node.gpus
 
     def submit(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> list[Launch]:
         """As ``GroupSubmitter.submit``; raises SubmissionError for a refusal that may pass."""
