@@ -19,10 +19,12 @@ from tokenmill import recipes, storage
 from tokenmill.api.changes import changed_jobs
 from tokenmill.api.estimates import (
     HardwareOption,
+    admit_run,
     check_estimates,
     estimate_later_pretrainings,
     find_excess_requests,
     fit_recipe,
+    preview_controller,
 )
 from tokenmill.api.notifications import (
     Notifier,
@@ -146,14 +148,17 @@ def start_run(
         if not run.is_recorded:
             check_targets(run_dir, telling, executor, worker.redactor() | recipe_redactor(loaded))
         show_plan(output, loaded, run_dir, executor, manner.hardware)
+        preview_controller(loaded, run_dir, executor, manner.controller)
         return
     confirm_run(run_dir)
     if not run.is_recorded:
         check_estimates(estimates)
         _print_outlook(loaded, estimates, output)
         _warn_of_requests(loaded, run_dir, executor)
-    loaded = prepare_run(loaded, run_dir, executor, is_recorded=run.is_recorded)
     detach = manner.detach or manner.controller != "process"
+    for line in admit_run(loaded, run_dir, executor, manner.controller, detach=detach):
+        print(f"warning: {line}", file=sys.stderr)
+    loaded = prepare_run(loaded, run_dir, executor, is_recorded=run.is_recorded)
     if detach:
         _warn_of_notifications(telling, manner, executor)
     work = DriverArguments(

@@ -13,7 +13,8 @@ from tokenmill.api.options import print_warning
 from tokenmill.checkpoint_index import list_steps
 from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.evaluation.grading.sandbox_warnings import check_sandboxes
-from tokenmill.executors.backends.capabilities import ChecksRequests
+from tokenmill.executors.backends.capabilities import ChecksRequests, HasLimitPolicy
+from tokenmill.executors.control.controller import nodes_can_submit
 from tokenmill.executors.graph import Node, lay_out, source_of
 from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.launch import Executor
@@ -128,8 +129,44 @@ def find_excess_requests(recipe: Recipe, run_dir: str, executor: Executor) -> li
     """Return a sentence for each limit of the cluster that jobs which are not complete exceed."""
     if not isinstance(executor, ChecksRequests):
         return []
+    return executor.check_requests(_remaining_jobs(recipe, run_dir))
+
+
+def _remaining_jobs(recipe: Recipe, run_dir: str) -> list[Job]:
     complete = _complete(lay_out(recipe, storage.absolute(run_dir)))
-    return executor.check_requests([job for job in recipe.in_order() if job.name not in complete])
+    return [job for job in recipe.in_order() if job.name not in complete]
+
+
+def find_limit_problems(recipe: Recipe, run_dir: str, executor: Executor) -> list[str]:
+    """Return a sentence for each limit of the user that jobs which are not complete exceed."""
+    if not isinstance(executor, HasLimitPolicy):
+        return []
+    return executor.limit_policy.describe_problems(_remaining_jobs(recipe, run_dir))
+
+
+def admit_run(
+    recipe: Recipe, run_dir: str, executor: Executor, controller: str, *, detach: bool
+) -> list[str]:
+    """Check the remaining jobs and their controller against the user's limits; return warnings.
+
+    Raises:
+        SubmissionError: a job or the controller can never start.
+    """
+    if not isinstance(executor, HasLimitPolicy):
+        return []
+    policy = executor.limit_policy
+    warnings = policy.admit(_remaining_jobs(recipe, run_dir))
+    if detach and nodes_can_submit(executor):
+        policy.check_controller(controller)
+        policy.keeps_slot = True
+    return warnings
+
+
+def preview_controller(recipe: Recipe, run_dir: str, executor: Executor, controller: str) -> None:
+    """Give a dry run the warnings and refusals that its ``--controller`` would meet."""
+    if controller != "process" and isinstance(executor, HasLimitPolicy):
+        executor.limit_policy.check_controller(controller)
+        executor.limit_policy.choose_controller(controller, _remaining_jobs(recipe, run_dir))
 
 
 def fit_recipe(

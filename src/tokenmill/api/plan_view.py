@@ -13,6 +13,7 @@ from tokenmill.api.estimates import (
     estimate_imports,
     estimate_jobs,
     find_excess_requests,
+    find_limit_problems,
     fit_recipe,
     plain_estimates,
     print_estimates,
@@ -181,7 +182,12 @@ def _find_other_stops(
 ) -> list[str]:
     """Return the missing packages, and the requests for more memory or time than there is."""
     too_large = [each.removeprefix("warning: ") for each in shortages]
-    return [*_check_packages(recipe, executor), *too_large, *find_excess_requests(recipe, run_dir, executor)]
+    return [
+        *_check_packages(recipe, executor),
+        *too_large,
+        *find_excess_requests(recipe, run_dir, executor),
+        *find_limit_problems(recipe, run_dir, executor),
+    ]
 
 
 def _check_packages(recipe: Recipe, executor: Executor) -> list[str]:

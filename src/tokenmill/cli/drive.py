@@ -14,6 +14,7 @@ from tokenmill.api.placement import PlacementOptions, load_placement, make_execu
 from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
 from tokenmill.environment import variable
 from tokenmill.errors import IdentityError
+from tokenmill.executors.backends.capabilities import HasLimitPolicy
 from tokenmill.executors.control.controller import check_kind, hand_over, with_standby
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.record.files import locate_run_file
@@ -66,11 +67,12 @@ def _drive(
         nonlocal is_ending
         is_ending = True
 
+    def must_leave() -> bool:
+        return is_ending or (isinstance(executor, HasLimitPolicy) and executor.limit_policy.is_in_the_way)
+
     signal.signal(signal.SIGUSR1, on_time_limit)  # the time limit of this job is near
     loaded = with_secrets(loaded, executor)
-    work = DriverArguments(
-        recipe=loaded, executor=executor, detach=controller == "gate", relay=lambda: is_ending
-    )
+    work = DriverArguments(recipe=loaded, executor=executor, detach=controller == "gate", relay=must_leave)
     with with_standby(run_dir, controller, executor, variable("SLURM_JOB_ID")):
         try:
             drive_run(work, run_dir, placement, load_notify_options(run_dir, telling), output)
@@ -79,5 +81,5 @@ def _drive(
                 raise
             # A driver in a terminal does the work for now, but may lose its login host. So gates continue.
             time.sleep(executor.poll_seconds)
-        if controller == "gate" or is_ending:
+        if controller == "gate" or must_leave():
             hand_over(run_dir, controller, executor)

@@ -1,11 +1,47 @@
 """Stop requests and the time limit of a task."""
 
+import math
+import re
 import signal
+import subprocess
 import threading
 import time
 from types import FrameType
 
+from tokenmill import storage
+from tokenmill.environment import variable
+
 __all__ = ["Stop"]
+
+TIME_MIN_JSON = "time_min.json"
+"""In the folder of a launch that SLURM may give less time than it asks for."""
+_QUERY_SECONDS = 20.0
+
+
+def find_seconds_left(launch_url: str, *, may_query: bool = True) -> float:
+    """Return the time until SLURM ends the job of this process; infinite if that is unknown.
+
+    SLURM 23.02 and newer put it into the environment. Older ones are asked, but only for a launch that may be
+    shortened, since thousands of tasks would burden slurmctld.
+    """
+    end = variable("SLURM_JOB_END_TIME")
+    if end.isdigit() and int(end) > time.time():  # else the job was suspended or extended since its start
+        return int(end) - time.time()
+    job_id = variable("SLURM_JOB_ID")
+    if not (may_query and job_id and storage.exists(storage.join(launch_url, TIME_MIN_JSON))):
+        return math.inf
+    command = ["squeue", "--all", "--noheader", f"--jobs={job_id}", "--format=%A %L"]
+    try:
+        answer = subprocess.run(command, capture_output=True, text=True, timeout=_QUERY_SECONDS, check=False)
+    except (OSError, subprocess.TimeoutExpired):  # as in a container; the notice comes all the same
+        return math.inf
+    # The id of an array's last task selects the whole array.
+    match = re.search(rf"^{job_id} (?:(\d+)-)?(?:(\d+):)?(\d+):(\d+)$", answer.stdout, re.MULTILINE)
+    if match is None:
+        return math.inf
+    return max(
+        1, sum(int(n or 0) * unit for n, unit in zip(match.groups(), (86_400, 3600, 60, 1), strict=True))
+    )
 
 
 class Stop:

@@ -37,7 +37,7 @@ from tokenmill.executors.launch import PREEMPTIBLE_MARK, is_queued
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.secrets.declared import run_redactor
 from tokenmill.executors.secrets.streams import hide_in_streams
-from tokenmill.executors.stop import Stop
+from tokenmill.executors.stop import Stop, find_seconds_left
 from tokenmill.native.folders import use_node_caches
 
 __all__ = [
@@ -100,7 +100,9 @@ def prepare_process(options: argparse.Namespace) -> tuple[JobFolder, Stop]:
         check_packages(snapshot, "task")
     collect_less_often()
     limit = folder.intent(options.launch).get("time_seconds", folder.job.resources.time_seconds)
-    stop = Stop(limit, options.signal_seconds)
+    # The ranks of a gang stop on SLURM's notice, and their supervisor keeps the deadline.
+    left = find_seconds_left(folder.at("submissions", options.launch), may_query=folder.job.layout == "array")
+    stop = Stop(min(limit or left, left), options.signal_seconds)
     stop.install_handlers()
     if options.code:  # the notice of a gang in apptainer: see sites.container
         signal.signal(signal.SIGWINCH, stop.request)

@@ -53,6 +53,43 @@ class QuotesScripts(Protocol):
         """Return what the script of a job with these resources is allocated; None: that of a controller."""
 
 
+class LimitPolicy(Protocol):
+    """Keeps a run and its controllers within what the scheduler allows the user."""
+
+    keeps_slot: bool
+    """Whether submissions leave room for a controller; it is set for a driver that will detach."""
+    leaves_rest_to_gate: bool
+    """Whether the queue is as full as it may be, so that a driver which detaches need not wait for room."""
+    is_in_the_way: bool
+    """Whether this process is a controller that keeps a job waiting, and must hand over to a gate."""
+
+    def describe_problems(self, jobs: Sequence[Job]) -> list[str]:
+        """Return a sentence with a fix for each limit on resources, jobs or hours that the jobs exceed."""
+
+    def admit(self, jobs: Sequence[Job]) -> list[str]:
+        """Return those sentences, or raise ``SubmissionError`` if a job can never start."""
+
+    def check_controller(self, kind: str) -> None:
+        """Raise ``SubmissionError`` if no controller can work; only warn of the gate behind a "process"."""
+
+    def choose_controller(self, kind: str, jobs: Sequence[Job]) -> str:
+        """Return "job" or "gate": the kind of controller that leaves these jobs what they need."""
+
+    def poll(self, launches: Sequence[Launch], queue: QueueAnswer) -> None:
+        """Act on the launches that wait in the queue; the driver calls this at every tick."""
+
+
+@runtime_checkable
+class HasLimitPolicy(Protocol):
+    """An executor whose scheduler limits the resources, jobs and hours of a user."""
+
+    last_queue: QueueAnswer
+
+    @property
+    def limit_policy(self) -> LimitPolicy:
+        """The policy of this executor's run."""
+
+
 @runtime_checkable
 class HasSite(Protocol):
     """An executor with a site's file, whose prices, secrets and notification targets apply to its runs."""

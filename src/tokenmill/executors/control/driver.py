@@ -20,7 +20,7 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, JobError, SubmissionError
-from tokenmill.executors.backends.capabilities import KeepsQueueView
+from tokenmill.executors.backends.capabilities import HasLimitPolicy, KeepsQueueView
 from tokenmill.executors.backends.gpus import SharesGpus
 from tokenmill.executors.changes import renew_plan
 from tokenmill.executors.control.changed_requests import withdraw_changed_requests
@@ -155,7 +155,7 @@ class Driver:
 
     Attributes:
         launch_seconds: time in launches since the last pause; includes the work of a blocking executor.
-        is_queued: whether, after a tick, there is work left and all of it is running or queued.
+        is_queued: whether, after a tick, there is work left and all that fits is running or queued.
     """
 
     def __init__(
@@ -173,6 +173,7 @@ class Driver:
         self._scheduler = executor if isinstance(executor, Scheduler) else None
         self._gpus = executor if isinstance(executor, SharesGpus) else None
         self._chooser = executor if isinstance(executor, ChoosesNodes) else None
+        self._limited = executor if isinstance(executor, HasLimitPolicy) else None
         self._polls = itertools.count(1)
         self._excluded: tuple[str, ...] = ()
         """The excluded nodes that the queued jobs know of."""
@@ -209,6 +210,10 @@ class Driver:
         busy = [name for name in self.nodes if self._advance(name, live)]
         launched = [any(launch.token in live for launch in self._progress[name].launches) for name in busy]
         self.is_queued = bool(busy) and all(launched)
+        if self._limited:
+            policy = self._limited.limit_policy
+            policy.poll([each for each in self._launches() if each.token in live], self._limited.last_queue)
+            self.is_queued |= any(launched) and policy.leaves_rest_to_gate
         return bool(busy)
 
     def recover(self) -> None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import math
 import os
 import shlex
 import threading
@@ -16,6 +17,9 @@ from tokenmill.errors import ConfigError, SubmissionError, TokenmillError
 from tokenmill.executors.backends.slurm.billing.quotes import record_controller_start, record_quotes
 from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit
 from tokenmill.executors.backends.slurm.obstacles.patience import submit_patiently
+from tokenmill.executors.backends.slurm.policy.requests import read_headers
+from tokenmill.executors.backends.slurm.policy.run_policy import RunPolicy
+from tokenmill.executors.backends.slurm.policy.user_limits import seconds_of
 from tokenmill.executors.backends.slurm.script import (
     NAME_PREFIX,
     Flags,
@@ -47,12 +51,19 @@ _STANDBY_POLLS = 6
 """Polls between tries to queue a standby that SLURM has not taken, as while it is down."""
 NOTICE_SECONDS = 120
 """Notice before the time limit: enough to submit the successor while the scheduler is slow."""
+GATE_SECONDS = 600
+"""Time limit of a gate, which mostly needs seconds; a short job fits into any gap of the schedule."""
+_MIN_SECONDS = 300
+"""The least time that a controller accepts before a maintenance: its notice, and minutes to work."""
+_STANDBY_GROWTH = 4
+"""A gate may die of its time limit, as while it lists a crawl. So its standby gets this many times more."""
 
 
 class _Submitter(Protocol):
     """The part of ``executor.SlurmExecutor`` that controllers use."""
 
     poll_seconds: float
+    limit_policy: RunPolicy
 
     @property
     def fitted_site(self) -> Site: ...
@@ -81,6 +92,8 @@ class Controller:
     """Whether it starts only if the jobs that it waits for fail."""
     exclude: tuple[str, ...] = ()
     """Nodes to avoid."""
+    gate_seconds: int = GATE_SECONDS
+    """Time limit if it is a gate, unless controllers get less."""
 
     @property
     def name(self) -> str:
@@ -93,8 +106,7 @@ class Controller:
         return storage.join(self.run_url, "controllers", self.token)
 
 
-def controller_script(controller: Controller, executor: _Submitter, after: Sequence[str]) -> str:
-    """Batch script of a controller that starts once the job ids ``after`` have ended, in any state."""
+def _header(controller: Controller, executor: _Submitter, after: Sequence[str]) -> list[str]:
     site = executor.fitted_site.for_controller()
     flags: Flags = {
         "job-name": controller.name,
@@ -119,7 +131,22 @@ def controller_script(controller: Controller, executor: _Submitter, after: Seque
         "exclude": ",".join(controller.exclude),
         "requeue": True,  # restart the driver if its node fails
     }
-    header = [header_line(*flag) for flag in with_site(flags, site, has_gpus=False).items()]
+    flags = with_site(flags, site, has_gpus=False)
+    if controller.kind == "gate":  # also if the site's flags give every job a time
+        flags["time"] = str(max(1, min(controller.gate_seconds, executor.controller_seconds) // 60))
+        flags.pop("time-min", None)
+    return [header_line(*flag) for flag in flags.items()]
+
+
+def sample_header(executor: _Submitter) -> str:
+    """Return the flags that a controller job of any run would have, as lines of a script."""
+    return "\n".join(_header(Controller(run_url="/", kind="job", token="0" * 8), executor, ()))
+
+
+def controller_script(controller: Controller, executor: _Submitter, after: Sequence[str]) -> str:
+    """Batch script of a controller that starts once the job ids ``after`` have ended, in any state."""
+    site = executor.fitted_site.for_controller()
+    header = _header(controller, executor, after)
     words = python_command("-u", "-m", "tokenmill.cli", "drive", controller.run_url, python=site.python)
     lines = ["#!/bin/bash", *header, *setup_lines(site)]
     lines += code_lines(snapshot_path(controller.run_url, read_frozen(controller.run_url)))
@@ -134,7 +161,9 @@ def start_controller(run_url: str, kind: str, executor: _Submitter, after: Seque
         SubmissionError: SLURM refused.
     """
     controller = _new_controller(run_url, kind, executor)
-    return submit_patiently(lambda: _submit(controller, executor, after), run_url, executor.poll_seconds)
+    return submit_patiently(
+        lambda: _submit(controller, executor, after), run_url, executor.poll_seconds, after=after
+    )
 
 
 def _new_controller(run_url: str, kind: str, executor: _Submitter) -> Controller:
@@ -152,6 +181,7 @@ def _submit(controller: Controller, executor: _Submitter, after: Sequence[str]) 
     intent |= {"is_standby": controller.is_standby}
     storage.write_atomic(storage.join(controller.url, "intent.json"), storage.dump_json(intent))
     script = controller_script(controller, executor, after)
+    script = executor.limit_policy.shortener.with_minimum(script, _MIN_SECONDS)
     storage.write_atomic(path, script.encode())
     record_quotes(controller.url, executor.quote(script, None))
     on_silence = SchedulerOutage(controller.run_url).note_silence
@@ -174,12 +204,16 @@ def with_standby(run_url: str, kind: str, executor: _Submitter, job_id: str) -> 
     # A requeued controller finds its standby under the same name.
     token = hashlib.sha256(f"{storage.absolute(run_url)} {job_id}".encode()).hexdigest()[:8]
     standby = replace(_new_controller(run_url, kind, executor), token=token, is_standby=True)
+    standby = replace(standby, gate_seconds=_STANDBY_GROWTH * _read_own_seconds(run_url))
 
     def queue_standby() -> bool:
         try:
             if _count_recent_standbys(run_url) >= MAX_STANDBYS:
                 warn_once(f"{MAX_STANDBYS} controllers have died within an hour, so this one has no standby")
             elif not _are_pending([standby.name]):
+                if not executor.limit_policy.has_room_for_standby():
+                    warn_once("the controller has no standby for now, since the work needs the queue's slots")
+                    return False
                 _submit(standby, executor, [job_id])
         except SubmissionError as error:
             warn_once(f"the controller has no standby for now: {error.what}: {error.got}")
@@ -197,6 +231,17 @@ def with_standby(run_url: str, kind: str, executor: _Submitter, job_id: str) -> 
         if not is_needed:
             with contextlib.suppress(SubmissionError):  # it then finds nothing to do
                 cancel_jobs([standby.name])
+
+
+def _read_own_seconds(run_url: str) -> int:
+    """Return the time limit that this controller job has asked for."""
+    token = variable("SLURM_JOB_NAME").rpartition("-")[0].rpartition("-")[2]
+    path = storage.local_path(storage.join(run_url, "controllers")) / token / "controller.sbatch"
+    try:
+        seconds = seconds_of(read_headers(path.read_text(encoding="utf-8"))[0].get("time", ""))
+    except OSError:  # the job is not one of ours, or the storage is away
+        return GATE_SECONDS
+    return int(seconds) if seconds < math.inf else GATE_SECONDS
 
 
 @contextlib.contextmanager
@@ -287,6 +332,8 @@ def hand_over(run_url: str, kind: str, executor: _Submitter) -> str:
     after = _awaited_ids(run_url, executor)
     if after is None:
         return ""
+    jobs = [folder.job for folder in folders_of(run_url).values() if folder.manifest() is None]
+    kind = executor.limit_policy.choose_controller(kind, jobs)
     with contextlib.suppress(SubmissionError):  # the submission waits for a controller that is down
         if kind == "gate" and _has_pending_gate(run_url):
             return ""

@@ -27,6 +27,7 @@ from tokenmill.executors.backends.slurm.obstacles.dependents import mark_preempt
 from tokenmill.executors.backends.slurm.obstacles.history import was_started
 from tokenmill.executors.backends.slurm.packing import choice
 from tokenmill.executors.backends.slurm.packing.arithmetic import Packing
+from tokenmill.executors.backends.slurm.policy.run_policy import RunPolicy
 from tokenmill.executors.backends.slurm.queue_access import SlurmQueue
 from tokenmill.executors.backends.slurm.queue_view import QueueView
 from tokenmill.executors.backends.slurm.queued import controller_nodes, nodes_of_partitions, update_exclusions
@@ -85,6 +86,7 @@ class SlurmExecutor(SlurmQueue):
         """The queue as of the last call of ``live``."""
         self._views: dict[tuple[str, str], HostView] = {}
         self.code = LaunchCode(site)
+        self.limit_policy = RunPolicy(site, lambda: self._cluster, lambda: controller.sample_header(self))
         self.sharing: GroupSubmitter = SlurmGroups(self, lambda: self._cluster)
         if fault := other_form(site.python, site.flags, site.srun_args):
             warn_once(f"site {site.name}: {fault}")
@@ -241,9 +243,10 @@ class SlurmExecutor(SlurmQueue):
         view = self._view(launch)
         snapshot = self.code.snapshot(launch)
         chunk = choice.with_pool(chunk, launch.asked, self.site, self._cluster)
-        return batch_script(
+        script = batch_script(
             self._fitted(launch), chunk, self.fitted_site, parent_ids, previous, view, snapshot
         )
+        return self.limit_policy.shortener.shorten(script, launch, chunk)
 
     def _view(self, launch: Launch) -> HostView | None:
         """Mounts of the site's container; found once for a job, since that lists the inputs."""
@@ -319,6 +322,7 @@ class SlurmExecutor(SlurmQueue):
         """Take back a launch that is refused for now, so that it does not count as a failed one."""
         if isinstance(error, QueueFullError):
             self._deferred.add(launch.folder.url)
+            self.limit_policy.note_full_queue()
         if self.job_ids(launch):
             self.cancel([launch])
         else:
@@ -332,7 +336,9 @@ class SlurmExecutor(SlurmQueue):
         storage.write_atomic(path, script.encode())
         if chunk.number == 0:  # the jobs of all chunks are of one size
             record_quotes(launch.url, self.quote(script, launch.asked))
+            self.limit_policy.shortener.record(script, launch)
         try:
+            self.limit_policy.keep_slot(script, launch.asked)
             job_id = submit(name, path, job.name, SchedulerOutage(launch.folder.run_url).note_silence)
         except QueueFullError as error:
             warn_once(f"job {job.name} gets fewer tasks, or waits for room in the queue: {error.got}")

@@ -136,7 +136,7 @@ def batch_script(
     flags = job_flags(launch, chunk, site, parent_ids, previous)
     own = part_flags({**flags, "time": str(minutes)}, first if gang else replace(first, ranks=1), site)
     if gang:
-        own |= _shape_flags(launch.asked) or _whole_node_flags(first, site)
+        own |= shape_flags(launch.asked) or _whole_node_flags(first, site)
     if chunk.pool:
         own = pool_flags(own, chunk.pool)
     header: Flags = {name: flags[name] for name in ("open-mode", "output", "signal")}  # sites cannot unset
@@ -190,7 +190,7 @@ def job_flags(
     return flags
 
 
-def _shape_flags(resources: Resources) -> Flags:
+def shape_flags(resources: Resources) -> Flags:
     """Flags for equally many ranks on each node of a gang, its spare nodes included."""
     per_node = resources.tasks_per_node
     if not per_node:

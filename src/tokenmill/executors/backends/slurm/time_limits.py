@@ -3,8 +3,9 @@
 import shlex
 from collections.abc import Sequence
 
-from tokenmill.executors.backends.slurm.limits import ClusterFacts, allowed_seconds, fitted
-from tokenmill.executors.backends.slurm.shape import find_partitions
+from tokenmill.executors.backends.slurm.limits import ClusterFacts, fitted
+from tokenmill.executors.backends.slurm.policy.requests import find_smallest_request
+from tokenmill.executors.backends.slurm.policy.user_limits import JOBS, PolicyLimit
 from tokenmill.executors.job import Job
 from tokenmill.executors.sites.site import Site
 
@@ -19,19 +20,28 @@ def describe_excess_time(jobs: Sequence[Job], site: Site, cluster: ClusterFacts)
     by_limit: dict[tuple[str, int], dict[str, int]] = {}
     for job in jobs:
         asked = fitted(job.resources, site, cluster).time_seconds
-        allowed = allowed_seconds(job.resources, site, cluster)
-        if asked > allowed:
-            partitions = find_partitions(job.resources, site, cluster)
-            by_limit.setdefault((partitions, int(allowed)), {})[job.name] = asked
+        limit = _find_time_limit(job, site, cluster)
+        if limit and asked > 60 * limit.value:
+            by_limit.setdefault((limit.source, int(60 * limit.value)), {})[job.name] = asked
     lines = []
-    for (partitions, seconds), requests in by_limit.items():
+    for (source, seconds), requests in by_limit.items():
         first, *others = requests
         more = f" and {len(others)} more" if others else ""
         lines.append(
-            f"{first}{more}: the time limit is {-(-requests[first] // 60)} min, but partition {partitions} "
+            f"{first}{more}: the time limit is {-(-requests[first] // 60)} min, but {source} "
             f"allows {seconds // 60} min: {_describe_fix(list(requests), seconds, site)}"
         )
     return lines
+
+
+def _find_time_limit(job: Job, site: Site, cluster: ClusterFacts) -> PolicyLimit | None:
+    """Return the lowest limit on the time of a job's parts, each in its most generous partition."""
+    if not cluster.partitions:
+        return None
+    parts = find_smallest_request(job, site, cluster)
+    places = [max(part.places.values(), key=lambda place: place.max_seconds) for part in parts]
+    limits = [limit for place in places for limit in place.select("job_minutes") if limit.tres == JOBS]
+    return min(limits, key=lambda limit: limit.value, default=None)
 
 
 def _describe_fix(names: Sequence[str], seconds: int, site: Site) -> str:

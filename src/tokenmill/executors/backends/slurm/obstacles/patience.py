@@ -4,8 +4,10 @@ A controller that submits its successor has minutes left, and a partition may be
 requeues its own job: that is no submission, and works in a drained partition and with a full queue.
 """
 
+import contextlib
+import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from tokenmill.environment import variable
 from tokenmill.errors import QueueFullError, SubmissionError
@@ -21,9 +23,14 @@ _REQUEUE_REFUSALS = 2
 
 
 def submit_patiently(
-    submit: Callable[[], str], run_url: str, poll_seconds: float, *, waits_for_room: bool = True
+    submit: Callable[[], str],
+    run_url: str,
+    poll_seconds: float,
+    *,
+    waits_for_room: bool = True,
+    after: Sequence[str] = (),
 ) -> str:
-    """Call ``submit`` until it returns the id of a controller's job.
+    """Call ``submit`` until it returns the id of a controller's job, which waits for the ids ``after``.
 
     Raises:
         SubmissionError: the refusal will not pass; without ``waits_for_room`` also if the queue is full.
@@ -47,15 +54,28 @@ def submit_patiently(
         if num_refusals == 1:
             send_alerts(run_url)
         if num_refusals >= _REQUEUE_REFUSALS:
-            _requeue_own_job(run_url)
+            _requeue_own_job(run_url, after)
         time.sleep(refusal_pause_seconds(num_refusals, poll_seconds))
 
 
-def _requeue_own_job(run_url: str) -> None:
+def _requeue_own_job(run_url: str, after: Sequence[str]) -> None:
     """Put this process's job back into the queue if it is a controller; SLURM then ends the process."""
     if not any(f"-{each.token}-" in variable("SLURM_JOB_NAME") for each in controllers_of(run_url)):
         return
+    job_id = variable("SLURM_JOB_ID")
+    # Only a pending job takes a dependency, so this process must outlive the SIGTERM of its requeue.
+    handler = signal.signal(signal.SIGTERM, signal.SIG_IGN) if after else None
     try:
-        run_client(["scontrol", "requeue", variable("SLURM_JOB_ID")])
+        run_client(["scontrol", "requeue", job_id])
+        if after:
+            with contextlib.suppress(SubmissionError):  # it then starts early, and requeues itself again
+                run_client(
+                    ["scontrol", "update", f"JobId={job_id}", f"Dependency=afterany:{':'.join(after)}"]
+                )
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGTERM)
     except SubmissionError as error:
         warn_once(f"the controller cannot requeue itself, and tries until its time limit: {error.got}")
+    finally:
+        if handler is not None:
+            signal.signal(signal.SIGTERM, handler)

@@ -23,6 +23,7 @@ from tokenmill.executors import worker
 from tokenmill.executors.attempt import TaskPosition, attempt_name
 from tokenmill.executors.backends.slurm.client import run_client
 from tokenmill.executors.backends.slurm.obstacles.dependents import withdraw_dependents
+from tokenmill.executors.backends.slurm.policy.maintenance import shorten_segment
 from tokenmill.executors.backends.slurm.queued import update_exclusions
 from tokenmill.executors.backends.slurm.states import reports_out_of_memory
 from tokenmill.executors.backends.slurm.supervisor.allocation import (
@@ -51,6 +52,7 @@ from tokenmill.executors.nodes.blame import (
 from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.nodes.judge import Verdict
 from tokenmill.executors.nodes.suspects import StepEnd
+from tokenmill.executors.stop import find_seconds_left
 from tokenmill.object_store.retries import Backoff
 
 __all__ = ["main"]
@@ -175,6 +177,7 @@ class _Supervisor:
         folder, options = self._folder, self._options
         limit = float(folder.intent(options.launch).get("time_seconds", folder.job.resources.time_seconds))
         granted = 60 * -(-limit // 60)  # SLURM counts whole minutes
+        granted = min(granted, time.monotonic() - self._began + find_seconds_left(self._url))
         if granted > options.signal_seconds:
             self._deadline = self._began + granted - options.signal_seconds
         self._passed_on = set(folder.intent(options.launch).get("exclude", ()))
@@ -289,6 +292,8 @@ class _Supervisor:
             return None
         report_stop(self._folder, self._attempt)
         self._has_saved = True
+        for name in self._later_segments()[:1]:
+            shorten_segment(self._url, name)
         return worker.EXIT_STOPPED
 
     def _judge(self, attempt: str, end: StepEnd, records: Sequence[dict[str, object]]) -> Verdict:

@@ -1,0 +1,108 @@
+"""What a job or a controller asks for, in the terms of SLURM's limits."""
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from tokenmill.environment import variable
+from tokenmill.executors.backends.slurm.billing.quotes import quote_script
+from tokenmill.executors.backends.slurm.limits import ClusterFacts, fitted
+from tokenmill.executors.backends.slurm.policy.user_limits import JOBS, PolicyLimit, UserLimits, seconds_of
+from tokenmill.executors.backends.slurm.script import (
+    header_line,
+    part_flags,
+    part_sites,
+    parts_of,
+    shape_flags,
+)
+from tokenmill.executors.backends.slurm.shape import with_shape
+from tokenmill.executors.job import Job, Resources
+from tokenmill.executors.sites.site import Site
+
+__all__: list[str] = []
+
+_FLAG = re.compile(r"^#SBATCH --([\w-]+)(?:='?(.*?)'?)?$", re.MULTILINE)
+_NEXT_COMPONENT = "\n#SBATCH hetjob\n"
+
+
+@dataclass(frozen=True, kw_only=True)
+class TresRequest:
+    """One SLURM job, or one component of a heterogeneous job."""
+
+    tres: Mapping[str, float]
+    minutes: float
+    num_jobs: int
+    """Tasks of its array."""
+    places: Mapping[str, UserLimits]
+    """The limits in each partition in which it may start."""
+    is_certain: bool
+    """False if a submit plugin may choose its partition or QOS, or a reservation may lift limits."""
+
+    def counts_towards(self, limit: PolicyLimit) -> bool:
+        """Return whether the QOS or association that has this limit counts the job."""
+        return any(limit.source in place.sources for place in self.places.values())
+
+    def amount(self, limit: PolicyLimit) -> float:
+        """Return what the job takes of a limit."""
+        amount = self.tres.get(limit.tres, 0.0)
+        if not amount:
+            return 0.0
+        if limit.kind == "node":
+            return math.ceil(amount / self.tres["node"])
+        if limit.kind not in ("job_minutes", "budget"):
+            return amount
+        factor = 1.0 if limit.tres == JOBS else min(place.usage_factor for place in self.places.values())
+        return amount * self.minutes * factor
+
+
+def total_amount(parts: Sequence[TresRequest], limit: PolicyLimit) -> float:
+    """Return what jobs that run together take of a limit."""
+    return sum(part.amount(limit) for part in parts if part.counts_towards(limit))
+
+
+def read_headers(script: str) -> list[dict[str, str]]:
+    """Return the flags of each component of a script, with the defaults that sbatch takes from the shell."""
+    shell = {
+        name: variable(f"SBATCH_{name.upper()}") for name in ("partition", "account", "qos", "reservation")
+    }
+    return [shell | dict(_FLAG.findall(text)) for text in script.split(_NEXT_COMPONENT)]
+
+
+def read_requests(
+    script: str, resources: Resources | None, site: Site, cluster: ClusterFacts
+) -> list[TresRequest]:
+    """Return the components of the script of a job with these resources; None stands for a controller."""
+    plugins = cluster.config.get("JobSubmitPlugins", "") if cluster.partitions else ""
+    requests = []
+    for flags, quote in zip(
+        read_headers(script), quote_script(script, resources, site, cluster), strict=True
+    ):
+        names = (flags["partition"] or cluster.default_partition).split(",")
+        may_be_moved = plugins not in ("", "(null)") and not (flags["partition"] and flags["qos"])
+        seconds = seconds_of(flags.get("time-min") or flags.get("time", ""))
+        request = TresRequest(
+            tres={**quote.tres, JOBS: 1},
+            minutes=math.ceil(seconds / 60) if seconds < math.inf else 1,
+            num_jobs=quote.num_jobs,
+            places={name: cluster.user_limits(name, flags["account"], flags["qos"]) for name in names},
+            is_certain=not (may_be_moved or flags["reservation"]),
+        )
+        requests.append(request)
+    return requests
+
+
+def find_smallest_request(job: Job, site: Site, cluster: ClusterFacts) -> list[TresRequest]:
+    """Return the least with which a job can work: a gang with its spare nodes, or one task of an array."""
+    resources = fitted(job.resources, site, cluster)
+    shape = {}
+    if job.layout == "gang":
+        resources = with_shape(resources, job.name, site, cluster)
+        shape = shape_flags(resources)
+    parts = parts_of(resources) if job.layout == "gang" else [replace(parts_of(resources)[0], ranks=1)]
+    common = {"time": str(max(1, math.ceil(resources.time_seconds / 60)))}
+    headers = []
+    for part, place in zip(parts, part_sites(parts, site, resources.section), strict=True):
+        flags = part_flags(common, part, place) | shape
+        headers.append("\n".join(header_line(*flag) for flag in flags.items()))
+    return read_requests(_NEXT_COMPONENT.join(headers), resources, site, cluster)

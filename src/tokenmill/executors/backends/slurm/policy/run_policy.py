@@ -1,0 +1,190 @@
+"""Applies the limits of a site's clusters to the run of one driver.
+
+A cluster that does not answer has no limits here: the driver waits for it, and SLURM has the last word.
+"""
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+from tokenmill import storage
+from tokenmill.errors import QueueFullError, SubmissionError
+from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.backends.slurm.packing.nodes import node_size
+from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
+from tokenmill.executors.backends.slurm.placement.routing import find_route, group_by_route
+from tokenmill.executors.backends.slurm.policy import controllers
+from tokenmill.executors.backends.slurm.policy.checks import LimitProblem, describe_limit, find_problems
+from tokenmill.executors.backends.slurm.policy.requests import TresRequest, read_requests
+from tokenmill.executors.backends.slurm.policy.shortening import JobShortener
+from tokenmill.executors.events import Event, record_event
+from tokenmill.executors.job import Job, Resources
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.submissions import QueueAnswer, warn_once
+from tokenmill.executors.waiting.reasons import find_wait_reason
+
+__all__: list[str] = []
+
+_BLOCKED_POLLS = 5
+"""Polls with the same reason before a controller leaves; the driver has sent its own alert by then."""
+_STANDBY_SLOTS = 3
+"""Free slots with which a standby is queued: its own, one for work, and one for the next controller."""
+
+
+class RunPolicy:
+    """The ``LimitPolicy`` of SLURM.
+
+    Args:
+        site: the site, with all its sections.
+        facts: returns the cached facts of the cluster to which clients talk at that moment.
+        controller_header: returns the flags of a controller job, as lines of a script.
+    """
+
+    def __init__(
+        self, site: Site, facts: Callable[[], ClusterFacts], controller_header: Callable[[], str]
+    ) -> None:
+        self._site = site
+        self._facts = facts
+        self._controller_header = controller_header
+        self._route = site.for_controller().cluster
+        self._shorteners: dict[ClusterFacts, JobShortener] = {}
+        self._waits: Counter[tuple[str, str]] = Counter()
+        self.keeps_slot = controllers.is_controller()
+        self.leaves_rest_to_gate = False
+        self.is_in_the_way = False
+
+    @property
+    def shortener(self) -> JobShortener:
+        """That of the cluster to which clients talk at this moment."""
+        facts = self._facts()
+        return self._shorteners.setdefault(facts, JobShortener(self._site, facts))
+
+    def _find_problems(self, jobs: Sequence[Job]) -> list[LimitProblem]:
+        problems = []
+        for route, group in group_by_route(jobs, self._site).items():
+            # The facts are its own, since the empty answers of an outage must not shape later submissions.
+            with on_cluster(route), contextlib.suppress(SubmissionError):
+                problems += find_problems(group, self._site, ClusterFacts())
+        return problems
+
+    def describe_problems(self, jobs: Sequence[Job]) -> list[str]:
+        """As ``LimitPolicy.describe_problems``."""
+        return [f"{each.text}: {each.fix}" for each in self._find_problems(jobs)]
+
+    def admit(self, jobs: Sequence[Job]) -> list[str]:
+        """As ``LimitPolicy.admit``."""
+        problems = self._find_problems(jobs)
+        if final := [each for each in problems if each.is_final]:
+            raise SubmissionError(
+                "the job can never start",
+                where=f"site {self._site.name}; nothing was submitted",
+                got="\n       ".join(each.text for each in final),
+                fix="\n       ".join(dict.fromkeys(each.fix for each in final)),
+            )
+        return [f"{each.text}: {each.fix}" for each in problems]
+
+    def _controller(self, facts: ClusterFacts) -> TresRequest:
+        return read_requests(self._controller_header(), None, self._site, facts)[0]
+
+    def choose_controller(self, kind: str, jobs: Sequence[Job]) -> str:
+        """As ``LimitPolicy.choose_controller``."""
+        if kind != "job" or self.is_in_the_way:
+            return "gate"
+        neighbours = group_by_route(jobs, self._site).get(self._route, [])
+        section = f"write controllers: {{partition: NAME, qos: NAME}} in site {self._site.name}"
+        with on_cluster(self._route), contextlib.suppress(SubmissionError):
+            facts = self._facts()
+            if conflict := controllers.find_conflict(self._controller(facts), neighbours, self._site, facts):
+                warn_once(
+                    f"the controller becomes a gate, which runs only between jobs: {conflict}. "
+                    f"To give it a place with other limits, {section}"
+                )
+                return "gate"
+            if node_size(self._site.for_controller(), facts, Resources()).is_whole:
+                warn_once(
+                    "the controller needs one core, but holds a whole node for as long as the run lasts. "
+                    f"Use --controller gate, or for shared nodes {section}"
+                )
+        return "job"
+
+    def check_controller(self, kind: str) -> None:
+        """As ``LimitPolicy.check_controller``."""
+        faults: list[str] = []
+        with on_cluster(self._route), contextlib.suppress(SubmissionError):
+            facts = ClusterFacts()
+            if facts.partitions:
+                faults = controllers.find_faults(self._controller(facts), self._site)
+        if not faults:
+            return
+        fix = (
+            f"write controllers: {{partition: NAME, qos: NAME}} in site {self._site.name}, or leave out "
+            "--controller and --detach and keep the command running"
+        )
+        if kind != "process":
+            raise SubmissionError(
+                "no controller can work here", where=f"--controller {kind}", got=faults[0], fix=fix
+            )
+        warn_once(f"no gate can continue this run, since {faults[0]}: {fix}")
+
+    def has_room_for_standby(self) -> bool:
+        """Return whether a standby leaves enough of the queue; raises SubmissionError without an answer."""
+        facts = self._facts()
+        limit = controllers.find_queue_limit(self._controller(facts))
+        return controllers.count_free_slots(limit, facts) >= _STANDBY_SLOTS
+
+    def keep_slot(self, script: str, resources: Resources) -> None:
+        """Raise ``QueueFullError`` if a script would take the slot that the next controller needs."""
+        if not self.keeps_slot or find_route(resources, self._site) != self._route:
+            return
+        facts = self._facts()
+        try:
+            limit = controllers.find_queue_limit(self._controller(facts))
+            # With two slots a controller has no successor, but requeues itself.
+            if limit is None or limit.value <= (2 if controllers.is_controller() else 1):
+                return
+            num_free = controllers.count_free_slots(limit, facts)
+            parts = read_requests(script, resources, self._site, facts)
+        except SubmissionError:
+            return
+        num_jobs = sum(part.num_jobs for part in parts if part.counts_towards(limit))
+        if 0 < num_free <= num_jobs:
+            self.leaves_rest_to_gate = True
+        if 0 < num_free == num_jobs:  # SLURM itself refuses more, unless the limit was raised meanwhile
+            got = f"{describe_limit(limit)}, and the last is kept for the run's next controller"
+            raise QueueFullError("SLURM takes no more jobs for now", got=got, tag="may_pass")
+
+    def note_full_queue(self) -> None:
+        """Let a gate end instead of waiting for room, of which it holds a part itself."""
+        if controllers.is_controller():
+            self.leaves_rest_to_gate = True
+
+    def poll(self, launches: Sequence[Launch], queue: QueueAnswer) -> None:
+        """As ``LimitPolicy.poll``."""
+        waiting = [
+            each for each in launches if any(job.state == "PENDING" for job in queue.jobs(each.token) or ())
+        ]
+        for route, group in group_by_route(waiting, self._site).items():
+            with on_cluster(route), contextlib.suppress(SubmissionError):
+                self.shortener.update(group, queue)
+                if route == self._route and controllers.is_controller():
+                    self._check_waits(group, queue)
+
+    def _check_waits(self, launches: Sequence[Launch], queue: QueueAnswer) -> None:
+        for launch in launches:
+            reason = find_wait_reason(queue.jobs(launch.token) or ())
+            self._waits[launch.token, reason] += 1
+            if self._waits[launch.token, reason] != _BLOCKED_POLLS or not controllers.may_be_our_fault(
+                reason
+            ):
+                continue
+            facts = ClusterFacts()  # the limits may have changed
+            script = storage.local_path(storage.join(launch.url, "chunk0.sbatch")).read_text(encoding="utf-8")
+            parts = read_requests(script, launch.asked, self._site, facts)
+            if why := controllers.explain_wait(reason, self._controller(facts), parts):
+                self.is_in_the_way = True
+                name = launch.folder.job.name
+                text = f"The controller keeps job {name} waiting ({reason}), since {why}. It becomes a gate."
+                details = {"reason": reason, "cause": "controller"}
+                event = Event(kind="obstacle", job=name, text=text, key="controller", details=details)
+                record_event(launch.folder.run_url, event)
