@@ -16,6 +16,6 @@ faults:
   kills_per_task_hour: 0.002
   slow_task_share: 0.002
   slow_factor: 3
-compare: {packing: [], tasks: [5000], speculation: false}
+compare: {packing: [], tasks: [20000], speculation: false}
 default:
   durations: {mean_seconds: 60, sigma: 0.2}

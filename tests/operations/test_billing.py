@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import yaml
 from typer.testing import CliRunner
 
 from tokenmill import storage
@@ -254,3 +255,30 @@ def test_bad_weights_are_refused(weights: dict[str, Any]) -> None:
         Site(name="s", billing_weights=weights)
     with pytest.raises(ConfigError, match="not a billing weight"):
         SiteSection(billing_weights=weights)
+
+
+@pytest.mark.parametrize(
+    ("values", "num_nodes"),
+    [("packing: never", 4), ("share_allocations: never", 2), ("share_allocations: always", 1)],
+)
+def test_a_plan_bills_whole_nodes(lab: Lab, tmp_path: Path, values: str, num_nodes: int) -> None:
+    job = {"entry": "entries.upper", "inputs": {"lines": "text"}, "sharding": {"mode": "count", "count": 2}}
+    job |= {"workload": {"seconds_per_gb": 1e9}}
+    (tmp_path / "text.txt").write_text("line\n" * 200)
+    recipe = {
+        "name": "r",
+        "inputs": {"text": str(tmp_path / "text.txt")},
+        "jobs": {"a": job, "b": job | {"after": ["a"]}},
+    }
+    (tmp_path / "r.yaml").write_text(yaml.safe_dump(recipe))
+    site = f"{{account: lab, whole_nodes: true, cores_per_node: 128, billing_weights: {{node: 1}}, {values}}}"
+    (tmp_path / "s.yaml").write_text(site)
+    words = ["plan", str(tmp_path / "r.yaml"), "--run-dir", str(tmp_path / "new")]
+    words += ["--executor", "slurm", "--site", str(tmp_path / "s.yaml")]
+    assert "billing-hours to lab; tasks fill" in CliRunner().invoke(app, words).output
+    plan = json.loads(CliRunner().invoke(app, [*words, "--json"]).stdout)
+    assert sum(quote["num_jobs"] for each in plan["jobs"] for quote in each["quotes"]) == num_nodes
+    summary = plan["summary"]
+    node_hours = summary["task_core_hours"] / (1 if num_nodes == 4 else 2)
+    assert summary["billing_hours"] == {"lab": pytest.approx(node_hours, rel=0.05)}
+    assert summary["core_hours"] == pytest.approx(128 * summary["billing_hours"]["lab"])

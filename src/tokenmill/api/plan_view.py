@@ -49,7 +49,7 @@ class RunPlan:
     estimates: Mapping[str, Any] = field(repr=False)
     """Predicted memory and time of each training, as plain values, by the job's name."""
     core_hours: float
-    """Request of the first launches: tasks times cores times time limit."""
+    """Request of the first launches: allocated cores times time limit."""
     cost: float
     """Price of that request at the site."""
     summary: Mapping[str, Any] = field(default_factory=dict, repr=False)
@@ -202,7 +202,7 @@ def _check_packages(recipe: Recipe, executor: Executor) -> list[str]:
 
 def _describe_totals(hours: float, cost: float, typical: float, core_hour_cost: float) -> list[str]:
     priced = f", {cost:.2f} in cost" if cost else ""
-    lines = [f"the first launches ask for {hours:.2f} core-hours{priced}: tasks times time limit"]
+    lines = [f"the first launches ask for {hours:.2f} core-hours{priced}: cores times time limit"]
     if typical:
         priced = f", {units.price(typical * core_hour_cost)} in cost" if core_hour_cost else ""
         lines.append(

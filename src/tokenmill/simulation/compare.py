@@ -35,7 +35,12 @@ def simulate_variants(
     variants: list[Variant] = []
     for kind, name, value, other, changed in _plans(recipe, scenario, known_bytes):
         tell(name)
-        outcome = simulate(other, changed, known_bytes)
+        is_as_planned = kind == "tasks" and value == variants[0].value == variants[0].outcome.tasks
+        outcome = (
+            replace(variants[0].outcome, seconds=0.0)
+            if is_as_planned
+            else simulate(other, changed, known_bytes)
+        )
         variants.append(Variant(kind=kind, name=name, value=value, outcome=outcome))
     return variants
 

@@ -4,6 +4,7 @@ import re
 from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
+from tokenmill.executors.backends.capabilities import QuotesScripts
 from tokenmill.executors.control.sharing import OpenJob, SharesAllocations
 from tokenmill.executors.graph import Node, lay_out
 from tokenmill.executors.job import Recipe
@@ -12,12 +13,12 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.forecast import Forecast, JobSize, granted_resources, num_tasks_of
 from tokenmill.executors.planning.groups import JobGroup
 from tokenmill.executors.quota.restore import jobs_to_do
+from tokenmill.executors.sites.billing import Charge, Quote
 
 __all__ = ["JobPreview", "preview_recipe"]
 
 PREVIEW_TOKEN = "0" * 8
 """Placeholder for the launch token in scripts."""
-_NUM_TASKS = re.compile(r"^#SBATCH --ntasks=(\d+)$", re.MULTILINE)
 _ARRAY = re.compile(r"^#SBATCH --array=0-(\d+)", re.MULTILINE)
 
 
@@ -38,7 +39,7 @@ class JobPreview:
     tasks: int
     """Number of tasks, or ranks of a gang."""
     core_hours: float
-    """Request of the first launch: tasks x cores x time limit, over all segments; more may follow."""
+    """Request of the first launch: allocated cores x time limit, over all segments; more may follow."""
     scripts: tuple[str, ...]
     """Scripts that would be submitted."""
     arrays: tuple[int, ...] = ()
@@ -49,6 +50,8 @@ class JobPreview:
     """GPUs of the same request."""
     group: JobGroup | None = None
     """The jobs with which it shares an allocation; the first of them has the script and the request."""
+    quotes: tuple[Quote, ...] = ()
+    """What the scripts are allocated at one time, with whole and spare nodes."""
 
     @property
     def shards_per_task(self) -> float | None:
@@ -78,7 +81,24 @@ def preview_recipe(recipe: Recipe, run_url: str, executor: Executor) -> list[Job
             previews[first.name] = replace(
                 first, scripts=(script,), core_hours=core_hours, gpu_hours=gpu_hours
             )
+    if isinstance(executor, QuotesScripts):
+        for name, (_, own, _) in jobs.items():
+            if own and previews[name].scripts:
+                previews[name] = _with_quotes(previews[name], own, executor)
     return list(previews.values())
+
+
+def _with_quotes(preview: JobPreview, launch: Launch, executor: QuotesScripts) -> JobPreview:
+    """Return the preview with the hours of what is allocated, in place of those of the tasks."""
+    asked = launch.asked
+    quotes = executor.quote(preview.scripts[0], asked)
+    if launch.folder.job.layout == "array":  # its scripts run side by side, and a gang's one after another
+        quotes = [replace(quote, num_jobs=sum(preview.arrays) or len(preview.scripts)) for quote in quotes]
+    if preview.group:  # its request is already that of the allocation
+        return replace(preview, quotes=tuple(quotes))
+    seconds = asked.segments * asked.time_seconds
+    charge = sum((quote.charge(quote.num_jobs * seconds) for quote in quotes), Charge())
+    return replace(preview, quotes=tuple(quotes), core_hours=charge.core_hours, gpu_hours=charge.gpu_hours)
 
 
 def _build_launch(recipe: Recipe, node: Node, size: JobSize, executor: Executor) -> Launch:
@@ -93,10 +113,7 @@ def _preview(launch: Launch, node: Node, size: JobSize, executor: Executor, *, c
     job = launch.folder.job
     tasks = launch.num_tasks
     scripts = () if complete else tuple(executor.preview(launch))
-    num_held = tasks
-    if job.resources.spare_nodes and scripts and (held := _NUM_TASKS.search(scripts[0])):
-        num_held = int(held[1])  # spare nodes cost as much as those that work
-    hours = 0.0 if complete else num_held * job.resources.segments * job.resources.time_seconds / 3600
+    hours = 0.0 if complete else tasks * job.resources.segments * job.resources.time_seconds / 3600
     arrays = [match for script in scripts if (match := _ARRAY.search(script))]
     return JobPreview(
         name=job.name,

@@ -2,7 +2,8 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
 
 from tokenmill.errors import FixScope, SubmissionError
 from tokenmill.executors.backends.capabilities import FreezesCode, HasSite
@@ -13,8 +14,10 @@ from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate, problem_text
 from tokenmill.executors.planning.groups import JobGroup, count_waits
+from tokenmill.executors.sites.billing import Charge
 from tokenmill.html import units
 from tokenmill.native.ahead import needs_compiling
+from tokenmill.operations.billing.planned import estimate_charges
 from tokenmill.operations.planning.needs import JobNeeds, Machine, estimate_needs, find_machine, wall_seconds
 from tokenmill.operations.planning.prediction import stat_file_system
 
@@ -59,6 +62,10 @@ class PlanSummary:
     """Waits in the queue that follow each other, if no job has to be submitted again."""
     groups: tuple[JobGroup, ...] = ()
     """The jobs that share allocations."""
+    task_core_hours: float = 0.0
+    """The part of ``core_hours`` that tasks ask for; the rest is idle on whole or spare nodes."""
+    billing_hours: Mapping[str, float] = field(default_factory=dict)
+    """Hours by the site's billing weights, by account; the default account has no name."""
 
 
 def summarize_plan(
@@ -74,10 +81,6 @@ def summarize_plan(
     seconds = wall_seconds(needs, machine, math.inf if executor.queues else max(1, executor.free_slots()))
     main = _find_unknown_main_work(needs, estimates)
     longest = max(needs.values(), key=lambda each: each.seconds, default=None)
-    core_hours = sum(each.seconds * _count_cores(each, machine) for each in needs.values()) / 3600
-    gpu_hours = sum(each.seconds * each.num_gpus for each in needs.values()) / 3600
-    site = executor.site if isinstance(executor, HasSite) else None
-    cost = core_hours * site.core_hour_cost + gpu_hours * site.gpu_hour_cost if site else 0.0
     disk_bytes = round(sum(each.disk_bytes for each in needs.values()))
     if needs and isinstance(executor, FreezesCode):
         disk_bytes += estimate_snapshot_bytes(run_url)
@@ -103,13 +106,32 @@ def summarize_plan(
         runs_on=_describe_place(executor, machine) + _describe_request(needs, estimates, machine),
         disk_bytes=disk_bytes,
         free_bytes=free_bytes,
-        core_hours=core_hours,
-        gpu_hours=gpu_hours,
-        cost=cost or None,
+        **_estimate_costs(needs, machine, executor),
         stops=(*stops, *_check_disk(disk_bytes, free_bytes)),
         is_refused=any(each.error or (each.problem and each.is_certain) for each in estimates.values()),
         warnings=(*warnings, *(recipe.budget.warnings if recipe.budget else ())),
     )
+
+
+def _estimate_costs(
+    needs: Mapping[str, JobNeeds], machine: Machine | None, executor: Executor
+) -> dict[str, Any]:
+    """Return the fields of the summary about hours and their price."""
+    asked = Charge(
+        core_hours=sum(each.seconds * _count_cores(each, machine) for each in needs.values()) / 3600,
+        gpu_hours=sum(each.seconds * each.num_gpus for each in needs.values()) / 3600,
+    )
+    charges = estimate_charges(needs)
+    held = sum(charges.values(), Charge()) if charges else asked
+    site = executor.site if isinstance(executor, HasSite) else None
+    cost = held.core_hours * site.core_hour_cost + held.gpu_hours * site.gpu_hour_cost if site else 0.0
+    return {
+        "core_hours": held.core_hours,
+        "gpu_hours": held.gpu_hours,
+        "cost": cost or None,
+        "task_core_hours": asked.core_hours,
+        "billing_hours": {account: charge.billing_hours for account, charge in charges.items()},
+    }
 
 
 def _find_obstacles(

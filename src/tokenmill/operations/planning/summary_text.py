@@ -1,5 +1,6 @@
 """The summary of a plan as a few lines, however many jobs and warnings the plan has."""
 
+import math
 import re
 import textwrap
 from collections.abc import Sequence
@@ -46,6 +47,7 @@ def format_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) -
             lines += _wrap("queue", _describe_groups(summary), 1)
         lines += _wrap("disk", _describe_disk(summary, recipe), 1)
         lines += _wrap("cost", _describe_cost(summary), 1)
+        lines += _wrap("billed", _describe_bill(summary), 2)
     messages = [("stops", text) for text in summary.stops or ["nothing found"]]
     messages += [("warning", text) for text in summary.warnings]
     cut = []
@@ -126,6 +128,22 @@ def _describe_cost(summary: PlanSummary) -> str:
     if summary.cost is None:
         return f"about {used}"
     return f"about {units.price(float(f'{summary.cost:.2g}'))} for {used}"
+
+
+def _describe_bill(summary: PlanSummary) -> str:
+    """Describe the bill; the text is empty if that is just the tasks' core-hours, on one account."""
+    hours = summary.billing_hours
+    if summary.seconds is None or not hours:
+        return ""
+    is_filled = math.isclose(summary.task_core_hours, summary.core_hours)
+    if is_filled and len(hours) == 1 and math.isclose(sum(hours.values()), summary.core_hours):
+        return ""
+    amounts = []
+    for account, value in hours.items():
+        rounded = max(0.001, float(f"{value:.2g}")) if value else 0.0
+        amounts.append(f"{units.hours(rounded)} billing-hours" + (f" to {account}" if account else ""))
+    share = units.percent(summary.task_core_hours, summary.core_hours)
+    return f"about {', '.join(amounts)}; tasks fill {share} of the cores"
 
 
 def _list_names(names: Sequence[str]) -> str:

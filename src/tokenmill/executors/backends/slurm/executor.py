@@ -27,6 +27,7 @@ from tokenmill.executors.backends.slurm.obstacles.dependents import mark_preempt
 from tokenmill.executors.backends.slurm.obstacles.history import was_started
 from tokenmill.executors.backends.slurm.packing import choice
 from tokenmill.executors.backends.slurm.packing.arithmetic import Packing
+from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
 from tokenmill.executors.backends.slurm.policy.run_policy import RunPolicy
 from tokenmill.executors.backends.slurm.queue_access import SlurmQueue
 from tokenmill.executors.backends.slurm.queue_view import QueueView
@@ -277,7 +278,8 @@ class SlurmExecutor(SlurmQueue):
 
     def quote(self, script: str, resources: Resources | None) -> list[Quote]:
         """As ``QuotesScripts.quote``."""
-        return quote_script(script, resources, self.site, self._cluster)
+        with on_cluster((self.site.for_job(resources) if resources else self.site.for_controller()).cluster):
+            return quote_script(script, resources, self.site, self._cluster)
 
     def launch(self, launch: Launch) -> None:
         """Submit every chunk, or as many tasks as the queue takes: any task can do any shard.

@@ -117,6 +117,7 @@ def _allocate(flags: Mapping[str, str], node: NodeSize, task: Resources) -> dict
     num_nodes = count("nodes") or math.ceil(num_tasks / tasks_per_node)
     gpus_per_node = count("gpus-per-node") or count_gpus(flags.get("gres", ""))
     gpus = count("gpus") or num_tasks * count("gpus-per-task") or num_nodes * gpus_per_node
+    gpus = gpus or num_tasks * task.gpus  # a site may give GPUs without a flag
     cpus = gpus * count("cpus-per-gpu") or num_tasks * (count("cpus-per-task") or 1)
     if node.is_whole:  # sbatch(1), --exclusive: all CPUs and GRES, but only the memory that is asked for
         cpus = max(cpus, num_nodes * node.cores)
