@@ -72,6 +72,9 @@ def drive_group(url: str) -> int:
         for node in nodes.values():
             storage.write_atomic(node.folder.at("submissions", record["token"], STOPPED_MARK), b"")
         return worker.EXIT_DONE if withdraw_dependents(executor.held.job_id) else worker.EXIT_STOPPED
+    finally:
+        for node in nodes.values():  # a job whose steps do not start here may still run elsewhere, or alone
+            node.folder.reset_idle_launches()
     for failure in driver.failures():
         _log.warning("%s", failure)
     return worker.EXIT_DONE if all(node.folder.manifest() for node in nodes.values()) else worker.EXIT_FAILED

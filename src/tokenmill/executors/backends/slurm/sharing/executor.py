@@ -51,6 +51,7 @@ class AllocationExecutor:
         self._only_look = only_look
         self._running: dict[str, LaunchSteps] = {}
         self._ends: dict[str, str] = {}
+        self._suspects_nodes = False
         self._fitted: list[NodeShare] = []
 
     @cached_property
@@ -80,6 +81,10 @@ class AllocationExecutor:
             SubmissionError: the job is too large for the allocation.
         """
         check_folder(launch.folder)
+        self.held.refresh()
+        if self._suspects_nodes:
+            self._suspects_nodes = False
+            self.held.drop_dead_nodes(launch.folder.run_url)
         if self.held.is_ending and not self._running:
             raise JobError(
                 "the allocation ends before the run is complete",
@@ -179,6 +184,7 @@ class AllocationExecutor:
         for token, steps in list(self._running.items()):
             if not steps.poll():
                 self._ends[token] = self._running.pop(token).classify_end()
+                self._suspects_nodes |= steps.has_failed()
         return self._running.keys() & {launch.token for launch in launches}
 
     def tasks_left(self, launch: Launch) -> set[int]:
@@ -200,6 +206,7 @@ class AllocationExecutor:
             steps.request_stop()
         for steps in cancelled:
             steps.end(deadline)
+            self._suspects_nodes |= steps.has_failed()
 
     def preview(self, launch: Launch) -> list[str]:
         """Nothing: the steps depend on the room that is free when the job starts."""

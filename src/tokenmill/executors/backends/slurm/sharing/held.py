@@ -4,13 +4,16 @@ import math
 import re
 import time
 
+from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors.backends.slurm.client import run_client
 from tokenmill.executors.backends.slurm.limits import MEGABYTE, count_gpus, seconds_of
 from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
+from tokenmill.executors.backends.slurm.supervisor.allocation import find_node_faults
 from tokenmill.executors.sites.hostlist import expand_hostlist
 from tokenmill.executors.sites.site import Site
+from tokenmill.executors.submissions import warn_once
 
 __all__: list[str] = []
 
@@ -91,6 +94,17 @@ class HeldAllocation:
             names = set(self.nodes)
         self._asked_at = time.monotonic()
         self.nodes = {name: size for name, size in self.nodes.items() if name in names}
+
+    def drop_dead_nodes(self, run_url: str) -> None:
+        """Check the nodes, since SLURM takes minutes to notice a dead one, on which every step would fail."""
+        if len(self.nodes) < 2 or self.is_ending:
+            return
+        faults = find_node_faults(list(self.nodes), str(storage.local_path(run_url))) or {}
+        dead = {name: fault.reason for name, fault in faults.items() if not fault.has_answered}
+        if len(dead) < len(self.nodes):
+            for name, reason in dead.items():
+                warn_once(f"node {name} of SLURM job {self.job_id} is no longer used: {reason}")
+                del self.nodes[name]
 
     def _query(self, timeout_seconds: float | None) -> list[str]:
         """Note the job's end, and return its nodes; none if it has ended."""

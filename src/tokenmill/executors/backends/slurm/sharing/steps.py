@@ -30,7 +30,7 @@ from tokenmill.executors.launch import Launch
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.sites import container
 from tokenmill.executors.sites.site import Site
-from tokenmill.executors.worker import VISIBLE_GPUS
+from tokenmill.executors.worker import EXIT_DONE, EXIT_STOPPED, VISIBLE_GPUS
 
 __all__: list[str] = []
 
@@ -125,12 +125,16 @@ class LaunchSteps:
         self._processes.append(process)
 
     def poll(self) -> bool:
-        """Return whether a step runs; stop the tasks if time is up or one of their nodes is lost."""
-        if self._has_lost_node() or self._held.seconds_left <= 0:
+        """Return whether a step runs; stop the tasks if time is up or a gang has lost a node."""
+        if (self.job.layout == "gang" and self._has_lost_node()) or self._held.seconds_left <= 0:
             self.end(0.0)
         elif self._held.is_ending:
             self.request_stop()
         return any(process.poll() is None for process in self._processes)
+
+    def has_failed(self) -> bool:
+        """Return whether an ended step has failed or was killed."""
+        return any(process.returncode not in (EXIT_DONE, EXIT_STOPPED) for process in self._processes)
 
     def _has_lost_node(self) -> bool:
         return any(share.node not in self._held.nodes for share in self.shares)

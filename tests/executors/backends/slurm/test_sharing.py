@@ -1,0 +1,232 @@
+"""Jobs that share an allocation, and runs inside the user's own, on the fake and on a real SLURM."""
+
+import json
+import subprocess
+import sys
+from dataclasses import replace
+
+import pytest
+import yaml
+from entries import SUPPORT, lab_site
+from pool_jobs import wait_for
+from sharing_jobs import make_job, make_recipe, read_marks
+
+from tokenmill.api.placement import PlacementOptions, make_executor, make_idle_executor
+from tokenmill.errors import ConfigError, JobError
+from tokenmill.executors.backends.slurm.client import run_client
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
+from tokenmill.executors.backends.slurm.sharing import held
+from tokenmill.executors.backends.slurm.sharing.room import place_tasks
+from tokenmill.executors.backends.slurm.sharing.steps import build_prologue
+from tokenmill.executors.backends.slurm.supervisor.allocation import NodeFault
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.job import Resources
+from tokenmill.operations.cancel import cancel
+from tokenmill.values import plain
+
+SITE = replace(
+    lab_site(), whole_nodes=True, cores_per_node=2, memory_bytes_per_node=10**9, settle_seconds=0.2
+)
+NODES = dict.fromkeys(["n1", "n2"], NodeSize(8, 16 * 10**9, 4))
+
+
+@pytest.fixture(params=["fake_slurm", pytest.param("real_slurm", marks=pytest.mark.slurm)])
+def cluster(request):
+    request.getfixturevalue(request.param)
+
+
+def chain(folder, **second):
+    return make_recipe(
+        make_job(folder, "a"), make_job(folder, "b", "a", **second), make_job(folder, "c", "b")
+    )
+
+
+def run(folder, recipe, site=SITE, **options):
+    return [each.state for each in run_recipe(recipe, str(folder / "run"), SlurmExecutor(site), **options)]
+
+
+def hold_second_job(folder):
+    """Submit a chain, and return it with its SLURM job once b runs, which waits for the file go."""
+    recipe = chain(folder, awaits=["go"])
+    run(folder, recipe, detach=True)
+    wait_for((folder / "b-0").exists)
+    return recipe, read_marks(folder, "b-0", "job")[0]
+
+
+def wait_for_end(job_id):
+    wait_for(lambda: job_id not in run_client(["squeue", "--noheader", "--format=%i"]).split())
+
+
+def check_the_rest_shares_anew(folder, recipe, job_id):
+    wait_for_end(job_id)
+    (folder / "go").touch()
+    assert run(folder, recipe) == ["complete"] * 3
+    first, second, third = read_marks(folder, "?-0", "job")
+    assert first == job_id != second == third
+
+
+def test_launches_get_their_own_gpus():
+    ranks = place_tasks(NODES, [], Resources(gpus=1, node_groups=(3,)), 6, is_gang=True)
+    assert [share.gpus for share in ranks] == [(0, 1, 2)] * 2
+    assert place_tasks(NODES, ranks, Resources(gpus=1), 3, is_gang=True) == []
+    workers = place_tasks(NODES, ranks[:1], Resources(gpus=1), 3, is_gang=False)
+    command = ["/bin/sh", "-c", build_prologue(workers), "sh", "printenv", "CUDA_VISIBLE_DEVICES"]
+    for node, visible, own in [("n1", "4,5,6,7", "7"), ("n2", "4,5,6,7", "4,5"), ("n1", "", "3")]:
+        environment = {"SLURMD_NODENAME": node, "CUDA_VISIBLE_DEVICES": visible}
+        assert subprocess.check_output(command, env=environment, text=True).strip() == own
+
+
+def test_memory_limits_the_tasks_on_a_node():
+    first = place_tasks(NODES, [], Resources(memory_bytes=7 * 10**9), 1, is_gang=False)
+    second = place_tasks(NODES, first, Resources(memory_bytes=5 * 10**9), 99, is_gang=False)
+    assert [share.num_tasks for share in second] == [1, 3]
+
+
+def test_lost_nodes_and_a_changed_time_limit(monkeypatch, tmp_path):
+    answers = iter(["8|RUNNING|9:00|n9|x\n7|RUNNING|1:00:00|n[1-4]|x", "7|RUNNING|1:00|n[1-2]|x"])
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(held, "run_client", lambda *_, **__: next(answers))
+    faults = {"n2": NodeFault(reason="silent"), "n3": NodeFault(reason="full disk", has_answered=True)}
+    monkeypatch.setattr(held, "find_node_faults", lambda *_: faults)
+    allocation = held.HeldAllocation(replace(SITE, poll_seconds=1e-9), NodeSize(2))
+    allocation.drop_dead_nodes(str(tmp_path))
+    assert (list(allocation.nodes), allocation.is_ending) == (["n1", "n3", "n4"], False)
+    allocation.refresh()
+    assert (list(allocation.nodes), allocation.is_ending) == (["n1"], True)
+
+
+def test_outside_an_allocation_only_tasks_are_refused(monkeypatch):
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+    with pytest.raises(ConfigError, match=r"(?s)not in an allocation.*salloc --nodes"):
+        make_executor(PlacementOptions(executor="allocation"))
+    assert make_idle_executor(PlacementOptions(executor="allocation")).live([]) == set()
+
+
+def test_a_chain_runs_without_a_driver_and_outlasts_killed_workers(cluster, tmp_path):
+    second = make_job(tmp_path, "b", "a", count=2, awaits=["b-0", "b-1"])  # it needs the whole node
+    recipe = make_recipe(make_job(tmp_path, "a", fault="dies_once"), second)
+    run(tmp_path, recipe, replace(SITE, nodes_can_submit=False), detach=True)
+    wait_for((tmp_path / "run/latest/b").exists)
+    receipts = {
+        json.loads(path.read_text())["job_id"] for path in tmp_path.glob("run/jobs/*/*/*/receipt0.json")
+    }
+    assert len(receipts) == 1
+    assert set(read_marks(tmp_path, "?-?", "job")) == receipts
+
+
+@pytest.mark.slow
+def test_a_new_driver_leaves_the_allocation_alone(cluster, tmp_path):
+    recipe, job_id = hold_second_job(tmp_path)
+    assert run(tmp_path, recipe, detach=True) == ["complete", "running", "waiting"]
+    run(tmp_path, recipe, on_change=lambda _: (tmp_path / "go").touch())
+    assert read_marks(tmp_path, "?-0", "job") == [job_id] * 3
+
+
+@pytest.mark.slow
+def test_cancel_and_resume(cluster, tmp_path):
+    recipe, job_id = hold_second_job(tmp_path)
+    assert cancel(str(tmp_path / "run")) == ["b", "c"]
+    check_the_rest_shares_anew(tmp_path, recipe, job_id)
+
+
+@pytest.mark.slow
+@pytest.mark.slurm
+def test_a_killed_allocation(real_slurm, tmp_path):
+    recipe, job_id = hold_second_job(tmp_path)
+    run_client(["scancel", "--full", "--signal=KILL", job_id])
+    check_the_rest_shares_anew(tmp_path, recipe, job_id)
+
+
+@pytest.mark.slow
+@pytest.mark.slurm
+def test_the_time_limit(real_slurm, tmp_path):
+    recipe, job_id = hold_second_job(tmp_path)
+    run_client(["scontrol", "update", f"JobId={job_id}", "TimeLimit=1"])
+    check_the_rest_shares_anew(tmp_path, recipe, job_id)
+    assert (tmp_path / "saved-b-0").exists()
+
+
+@pytest.mark.slow
+def test_a_failed_job_does_not_stop_its_siblings(fake_slurm, tmp_path):
+    recipe = make_recipe(*chain(tmp_path, fault="fails").jobs, make_job(tmp_path, "d", "a"))
+    with pytest.raises(JobError, match="this shard cannot be done"):
+        run(tmp_path, recipe)
+    assert (tmp_path / "run/latest/d").exists()
+    assert len(list(tmp_path.glob("run/allocations/*"))) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("refusal", "num_jobs"),
+    [
+        ("QOSMaxSubmitJobPerUserLimit", 1),
+        ("Required partition not available (inactive or drain)", 1),
+        ("Invalid qos specification", 2),
+    ],
+)
+def test_refusals(fake_slurm, tmp_path, refusal, num_jobs):
+    fake_slurm.fail("sbatch", f"sbatch: error: {refusal}")
+    assert run(tmp_path, chain(tmp_path)) == ["complete"] * 3
+    assert len(set(read_marks(tmp_path, "?-0", "job"))) == num_jobs
+
+
+@pytest.mark.slow
+def test_jobs_go_alone_where_no_step_starts(fake_slurm, tmp_path, caplog):
+    fake_slurm.fail("srun", "srun: error: not here", times=-1)
+    assert run(tmp_path, chain(tmp_path)) == ["complete"] * 3
+    assert "jobs share no allocation: no task began" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_trainer_and_its_samplers_start_together(cluster, tmp_path):
+    sampler = make_job(tmp_path, "s", count=2, trainer="t", awaits=["t-0", "t-1", "s-0", "s-1"])
+    trainer = make_job(tmp_path, "t", ranks=2, awaits=["s-0", "s-1"])
+    assert run(tmp_path, make_recipe(sampler, trainer)) == ["complete"] * 2
+    assert len(set(read_marks(tmp_path, "?-?", "job"))) == 1
+
+
+@pytest.fixture
+def allocate(real_slurm, tmp_path, monkeypatch):
+    """Return a function that starts tokenmill with some jobs in an salloc of two nodes with two cores."""
+    monkeypatch.setenv("PYTHONPATH", str(SUPPORT))
+    (tmp_path / "site.yaml").write_text("{poll_seconds: 0.5, settle_seconds: 0.2}")
+
+    def start(*jobs):
+        keys = ("entry", "config", "inputs", "layout", "sharding", "resources")
+        values = {job.name: {key: plain(getattr(job, key)) for key in keys} for job in jobs}
+        (tmp_path / "own.yaml").write_text(yaml.safe_dump({"name": "own", "inputs": {}, "jobs": values}))
+        words = ["salloc", "--nodes=2", "--ntasks-per-node=2", "--mem-per-cpu=500", "--time=10"]
+        words += [sys.executable, "-m", "tokenmill.cli"]
+        first = ["run", "own.yaml", "--run-dir=run", "--executor=allocation", "--site=site.yaml"]
+        words += first if jobs else ["resume", "run"]
+        return subprocess.Popen(
+            words, cwd=tmp_path, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+        )
+
+    return start
+
+
+@pytest.mark.slow
+@pytest.mark.slurm
+def test_a_recipe_saves_in_one_allocation_and_resumes_in_the_next(allocate, tmp_path):
+    array = make_job(tmp_path, "a", count=4, awaits=[f"a-{number}" for number in range(4)])
+    first = allocate(array, make_job(tmp_path, "t", "a", ranks=4, awaits=["go"]))
+    wait_for(lambda: len(list(tmp_path.glob("t-?"))) == 4 or first.poll() is not None)
+    run_client(["scontrol", "update", f"JobId={read_marks(tmp_path, 't-0', 'job')[0]}", "TimeLimit=1"])
+    assert "in the next allocation: tokenmill resume" in first.communicate()[1]
+    assert (tmp_path / "saved-t-0").exists()
+    (tmp_path / "go").touch()
+    second = allocate()
+    errors = second.communicate()[1]
+    assert second.returncode == 0, errors
+    assert [len(set(read_marks(tmp_path, f"{name}-?", "node"))) for name in "at"] == [2, 2]
+    assert len(set(read_marks(tmp_path, "?-?", "job"))) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.slurm
+def test_a_trainer_without_room_for_a_sampler_is_refused(allocate, tmp_path):
+    errors = allocate(make_job(tmp_path, "t", ranks=4), make_job(tmp_path, "s", trainer="t")).communicate()[1]
+    assert "the allocation is too small" in errors
+    assert not list(tmp_path.glob("?-?"))
