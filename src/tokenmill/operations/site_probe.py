@@ -11,7 +11,7 @@ from typing import Any
 
 from tokenmill.environment import variable
 from tokenmill.executors.backends.slurm.limits import ClusterFacts, count_gpus
-from tokenmill.executors.backends.slurm.packing.nodes import count_nodes, node_size
+from tokenmill.executors.backends.slurm.packing.nodes import count_nodes, node_size, without_reserved
 from tokenmill.executors.backends.slurm.placement.access import Charge, find_default_account, list_charges
 from tokenmill.executors.job import Resources
 from tokenmill.executors.sites.site import Site
@@ -164,7 +164,8 @@ def _node_settings(cluster: ClusterFacts, partition: str, key: str) -> Iterator[
     if _is_whole(cluster, partition):
         yield "whole_nodes", True, "a job gets whole nodes, whatever it asks for"
     has_gpus = key == "gpu_jobs"
-    sizes = count_nodes(Site(name="", partition=partition), cluster, Resources(gpus=int(has_gpus)))
+    request = (Site(name="", partition=partition), cluster, Resources(gpus=int(has_gpus)))
+    sizes = [without_reserved(size, *request) for size in count_nodes(*request)]
     for name in ("cores", "memory_bytes", "gpus") if has_gpus else ("cores", "memory_bytes"):
         values = sorted({getattr(size, name) for size in sizes})
         if len(values) > 1:

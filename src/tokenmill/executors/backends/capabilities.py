@@ -123,6 +123,14 @@ class KeepsQueueView(Protocol):
 
 
 @runtime_checkable
+class SpansClusters(Protocol):
+    """An executor with several queues, whose jobs cannot wait for those of another queue."""
+
+    def can_queue_behind(self, job: Job, parent: Launch) -> bool:
+        """Return whether a job can be queued before this launch of its parent has ended."""
+
+
+@runtime_checkable
 class RunsControllers(Protocol):
     """An executor that can submit ``tokenmill drive RUN --controller KIND`` as a job."""
 

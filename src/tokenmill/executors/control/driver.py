@@ -20,7 +20,7 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, JobError, SubmissionError
-from tokenmill.executors.backends.capabilities import HasLimitPolicy, KeepsQueueView
+from tokenmill.executors.backends.capabilities import HasLimitPolicy, KeepsQueueView, SpansClusters
 from tokenmill.executors.backends.gpus import SharesGpus
 from tokenmill.executors.changes import renew_plan
 from tokenmill.executors.control.changed_requests import withdraw_changed_requests
@@ -174,6 +174,7 @@ class Driver:
         self._gpus = executor if isinstance(executor, SharesGpus) else None
         self._chooser = executor if isinstance(executor, ChoosesNodes) else None
         self._limited = executor if isinstance(executor, HasLimitPolicy) else None
+        self._spanner = executor if isinstance(executor, SpansClusters) else None
         self._polls = itertools.count(1)
         self._excluded: tuple[str, ...] = ()
         """The excluded nodes that the queued jobs know of."""
@@ -379,6 +380,8 @@ class Driver:
                 continue
             launched = [launch for launch in self._progress[parent].launches if launch.token in live]
             if not (self.executor.queues and launched):
+                return False
+            if self._spanner and not self._spanner.can_queue_behind(node.job, launched[-1]):
                 return False
             if self._scheduler and storage.exists(storage.join(launched[-1].url, STOPPED_MARK)):
                 return False

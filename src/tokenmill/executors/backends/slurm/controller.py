@@ -1,6 +1,7 @@
 """Controllers as SLURM jobs: their scripts, submission and standbys; ``control.controller`` has the kinds."""
 
 import contextlib
+import contextvars
 import hashlib
 import math
 import os
@@ -17,6 +18,7 @@ from tokenmill.errors import ConfigError, SubmissionError, TokenmillError
 from tokenmill.executors.backends.slurm.billing.quotes import record_controller_start, record_quotes
 from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit
 from tokenmill.executors.backends.slurm.obstacles.patience import submit_patiently
+from tokenmill.executors.backends.slurm.placement.clusters import current_cluster
 from tokenmill.executors.backends.slurm.policy.requests import read_headers
 from tokenmill.executors.backends.slurm.policy.run_policy import RunPolicy
 from tokenmill.executors.backends.slurm.policy.user_limits import seconds_of
@@ -49,6 +51,8 @@ MAX_STANDBYS = 10
 """Standbys in an hour after which the controller is taken to die of its own fault."""
 _STANDBY_POLLS = 6
 """Polls between tries to queue a standby that SLURM has not taken, as while it is down."""
+_REMOTE_POLLS = 60
+"""Polls between two gates while all work is on other clusters, for whose jobs a gate cannot wait."""
 NOTICE_SECONDS = 120
 """Notice before the time limit: enough to submit the successor while the scheduler is slow."""
 GATE_SECONDS = 600
@@ -75,7 +79,7 @@ class _Submitter(Protocol):
     def quote(self, script: str, resources: Resources | None) -> list[Quote]: ...
     def job_ids(self, launch: Launch) -> list[str]: ...
     def affordable_exclusions(
-        self, resources: Resources, excluded: Sequence[str], *, num_needed: int
+        self, resources: Resources | None, excluded: Sequence[str], *, num_needed: int
     ) -> tuple[str, ...]: ...
 
 
@@ -135,6 +139,8 @@ def _header(controller: Controller, executor: _Submitter, after: Sequence[str]) 
     if controller.kind == "gate":  # also if the site's flags give every job a time
         flags["time"] = str(max(1, min(controller.gate_seconds, executor.controller_seconds) // 60))
         flags.pop("time-min", None)
+        if not after and len(executor.fitted_site.clusters) > 1:
+            flags["begin"] = f"now+{math.ceil(_REMOTE_POLLS * executor.poll_seconds)}"
     return [header_line(*flag) for flag in flags.items()]
 
 
@@ -170,7 +176,7 @@ def _new_controller(run_url: str, kind: str, executor: _Submitter) -> Controller
     if not storage.is_local(run_url):
         raise ConfigError("a controller needs a run folder on a shared file system", got=run_url)
     run_url = storage.absolute(run_url)
-    exclude = executor.affordable_exclusions(Resources(), excluded_nodes(run_url), num_needed=1)
+    exclude = executor.affordable_exclusions(None, excluded_nodes(run_url), num_needed=1)
     return Controller(run_url=run_url, kind=kind, token=os.urandom(4).hex(), exclude=exclude)
 
 
@@ -178,7 +184,7 @@ def _submit(controller: Controller, executor: _Submitter, after: Sequence[str]) 
     path = storage.join(controller.url, "controller.sbatch")
     intent: dict[str, Any] = {"kind": controller.kind, "name": controller.name, "after": list(after)}
     intent |= {"owner": user_name(os.getuid()), "cluster": executor.cluster_name}
-    intent |= {"is_standby": controller.is_standby}
+    intent |= {"is_standby": controller.is_standby, "route": current_cluster()}
     storage.write_atomic(storage.join(controller.url, "intent.json"), storage.dump_json(intent))
     script = controller_script(controller, executor, after)
     script = executor.limit_policy.shortener.with_minimum(script, _MIN_SECONDS)
@@ -258,7 +264,8 @@ def _retrying(attempt: Callable[[], bool], pause_seconds: float) -> Iterator[Non
         while not is_over.wait(pause_seconds) and not succeeds():
             pass
 
-    thread = threading.Thread(target=retry, name="standby", daemon=True)
+    context = contextvars.copy_context()  # it holds the cluster
+    thread = threading.Thread(target=lambda: context.run(retry), name="standby", daemon=True)
     if not succeeds():
         thread.start()
     try:
@@ -350,6 +357,8 @@ def _awaited_ids(run_url: str, executor: _Submitter) -> list[str] | None:
     launches = [launch for folder in folders for launch in launches_of(folder)]
     live = executor.live(launches)
     waited = [launch for launch in launches if live is None or launch.token in live]
+    # A job can depend only on those of its own cluster.
+    waited = [each for each in waited if each.folder.intent(each.token).get("route", "") == current_cluster()]
     return [job_id for launch in waited for job_id in executor.job_ids(launch)]
 
 

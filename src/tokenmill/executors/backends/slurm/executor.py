@@ -9,8 +9,9 @@ restarted controller may forget jobs and reuse their ids.
 
 import logging
 import shutil
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from functools import cached_property
 
@@ -27,7 +28,12 @@ from tokenmill.executors.backends.slurm.obstacles.dependents import mark_preempt
 from tokenmill.executors.backends.slurm.obstacles.history import was_started
 from tokenmill.executors.backends.slurm.packing import choice
 from tokenmill.executors.backends.slurm.packing.arithmetic import Packing
-from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
+from tokenmill.executors.backends.slurm.placement.clusters import current_cluster, on_cluster
+from tokenmill.executors.backends.slurm.placement.routing import (
+    find_route,
+    group_by_route,
+    on_its_cluster,
+)
 from tokenmill.executors.backends.slurm.policy.run_policy import RunPolicy
 from tokenmill.executors.backends.slurm.queue_access import SlurmQueue
 from tokenmill.executors.backends.slurm.queue_view import QueueView
@@ -42,7 +48,7 @@ from tokenmill.executors.backends.slurm.script import (
 from tokenmill.executors.backends.slurm.shape import count_needed_nodes, find_partitions, with_shape
 from tokenmill.executors.backends.slurm.sharing.submission import SlurmGroups
 from tokenmill.executors.backends.slurm.states import obstacle_of
-from tokenmill.executors.backends.slurm.time_limits import describe_excess_time
+from tokenmill.executors.backends.slurm.time_limits import check_time_limits
 from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.control.sharing import GroupSubmitter
 from tokenmill.executors.frozen.launches import LaunchCode
@@ -81,7 +87,7 @@ class SlurmExecutor(SlurmQueue):
         self.site, self._dry_run = site, only_look
         self.poll_seconds = site.poll_seconds
         self.settle_seconds = site.settle_seconds
-        self._cluster = ClusterFacts()
+        self._facts: dict[str, ClusterFacts] = defaultdict(ClusterFacts)
         self._deferred: set[str] = set()
         self.last_queue: QueueAnswer = QueueView(list)
         """The queue as of the last call of ``live``."""
@@ -97,28 +103,31 @@ class SlurmExecutor(SlurmQueue):
         if not self._dry_run:
             check_programs()
 
+    @property
+    def _cluster(self) -> ClusterFacts:
+        return self._facts[current_cluster()]
+
     @cached_property
     def fitted_site(self) -> Site:
         """The site, with the flags that its cluster needs."""
-        return limits.without_unknown_memory(self.site, self._cluster)
+        with on_cluster(find_route(Resources(), self.site)):
+            return limits.without_unknown_memory(self.site, self._cluster)
 
     @property
+    @on_its_cluster
     def controller_seconds(self) -> int:
         """Time limit of a driver that is a job, within that of the partition."""
         wanted = Resources(time_seconds=1, max_time_seconds=self.site.controller_seconds)
         return limits.bounded(wanted, self.site.for_controller(), self._cluster).max_time_seconds
 
+    @on_its_cluster
     def bounded(self, resources: Resources) -> Resources:
         """As ``Scheduler.bounded``."""
         return limits.bounded(resources, self.site, self._cluster)
 
     def check_requests(self, jobs: Sequence[Job]) -> list[str]:
         """As ``ChecksRequests.check_requests``."""
-        try:
-            # The facts are its own, since the empty answers of an outage must not shape later submissions.
-            return describe_excess_time(jobs, self.site, ClusterFacts())
-        except SubmissionError:  # the driver waits for the scheduler
-            return []
+        return check_time_limits(jobs, self.site)
 
     def obstacle(self, launch: Launch) -> Obstacle | None:
         """As ``Scheduler.obstacle``."""
@@ -126,17 +135,24 @@ class SlurmExecutor(SlurmQueue):
         rows = [(job.state, job.reason, job.partition) for job in jobs]
         return obstacle_of(rows, lambda: was_started(storage.local_path(launch.url)))
 
+    @on_its_cluster
     def hand_over(self, run_url: str, kind: str) -> str:
         """As ``RunsControllers.hand_over``."""
         return controller.hand_over(run_url, kind, self)
 
+    @on_its_cluster
     def leave_gate(self, run_url: str) -> str:
         """As ``RunsControllers.leave_gate``."""
         return controller.leave_gate(run_url, self)
 
-    def standby(self, run_url: str, kind: str, job_id: str) -> AbstractContextManager[None]:
+    @contextmanager
+    def standby(self, run_url: str, kind: str, job_id: str) -> Iterator[None]:
         """As ``RunsControllers.standby``."""
-        return controller.with_standby(run_url, kind, self, job_id)
+        with (
+            on_cluster(self.site.for_controller().cluster),
+            controller.with_standby(run_url, kind, self, job_id),
+        ):
+            yield
 
     @property
     def cluster_name(self) -> str:
@@ -146,6 +162,7 @@ class SlurmExecutor(SlurmQueue):
         except SubmissionError:
             return ""
 
+    @on_its_cluster
     def _fitted(self, launch: Launch) -> Launch:
         """The launch as it is requested: within the limits, shaped, and with nodes enough to start."""
         job, site, cluster = launch.folder.job, self.site, self._cluster
@@ -156,6 +173,7 @@ class SlurmExecutor(SlurmQueue):
         exclude = self.affordable_exclusions(resources, launch.exclude, num_needed=num_needed)
         return replace(launch, resources=resources, exclude=exclude)
 
+    @on_its_cluster
     def _count_nodes(self, launch: Launch, resources: Resources) -> int:
         """The nodes that one SLURM job of a launch needs."""
         if launch.folder.job.layout == "gang":
@@ -163,13 +181,15 @@ class SlurmExecutor(SlurmQueue):
         packing = self.packing(launch)
         return packing.nodes_per_job if packing else 1
 
+    @on_its_cluster
     def affordable_exclusions(
-        self, resources: Resources, excluded: Sequence[str], *, num_needed: int
+        self, resources: Resources | None, excluded: Sequence[str], *, num_needed: int
     ) -> tuple[str, ...]:
-        """The excluded nodes that a job with these resources and so many nodes can do without."""
+        """The excluded nodes that a job with so many nodes can do without; no resources: a controller."""
         if not excluded:
             return ()
-        nodes = nodes_of_partitions(find_partitions(resources, self.site, self._cluster))
+        site = self.site if resources else self.site.for_controller()
+        nodes = nodes_of_partitions(find_partitions(resources or Resources(), site, self._cluster))
         return tuple(nodes.affordable(excluded, num_needed, controller_nodes() if num_needed > 1 else set()))
 
     def avoid(self, launches: Sequence[Launch], excluded: Sequence[str], cleared: Sequence[str]) -> bool:
@@ -181,8 +201,13 @@ class SlurmExecutor(SlurmQueue):
         for run_url in {launch.folder.run_url for launch in launches}:
             for each in controllers_of(run_url):
                 jobs |= {f"{NAME_PREFIX}-{kind}-{each.token}-c0": 1 for kind in ("job", "gate")}
-        return update_exclusions(jobs, excluded, cleared, controller_nodes())
+        is_done = True
+        for route in self.site.clusters:  # a cluster skips the names that it does not have
+            with on_cluster(route):
+                is_done &= update_exclusions(jobs, excluded, cleared, controller_nodes())
+        return is_done
 
+    @on_its_cluster
     def failed_hosts(self, launch: Launch) -> list[str]:
         """As ``ChoosesNodes.failed_hosts``; from the controller, which remembers a job for ``MinJobAge``."""
         return queries.query_failed_hosts(launch, chunks_of(launch, self.max_array_size))
@@ -209,7 +234,7 @@ class SlurmExecutor(SlurmQueue):
         if self.site.max_array_size:
             return self.site.max_array_size, f"max_array_size of site {self.site.name}"
         try:
-            return _query_array_size(self._cluster, self.site.name)
+            return limits.query_array_size(self.site, self._facts)
         except SubmissionError as error:
             if not self._dry_run:
                 raise
@@ -219,10 +244,12 @@ class SlurmExecutor(SlurmQueue):
         """At most the site's limit."""
         return min(wanted, self.site.max_tasks)
 
+    @on_its_cluster
     def count_tasks(self, resources: Resources, num_shards: int) -> int:
         """As ``PacksWorkers.count_tasks``."""
         return choice.count_tasks(self.site, self._cluster, resources, num_shards)
 
+    @on_its_cluster
     def packing(self, launch: Launch) -> Packing | None:
         """The division of a launch's workers among SLURM jobs; None if each is a job of its own."""
         return choice.choose_packing(launch, self.site, self._cluster, self.code)
@@ -236,6 +263,7 @@ class SlurmExecutor(SlurmQueue):
         chunks = chunks_of(launch, self.max_array_size, self.packing(launch))
         return [(chunk, self.script(launch, chunk)) for chunk in chunks]
 
+    @on_its_cluster
     def script(self, launch: Launch, chunk: LaunchChunk, previous: str = "") -> str:
         """The batch script of a chunk; without the id of the segment before it, it holds that one's name."""
         parent_ids = [job_id for parent in launch.after for job_id in self.awaited_ids(parent)]
@@ -276,11 +304,13 @@ class SlurmExecutor(SlurmQueue):
             warn_once(str(image_error(container, self.site)))
         return [script for _, script in self.scripts(launch)]
 
+    @on_its_cluster
     def quote(self, script: str, resources: Resources | None) -> list[Quote]:
         """As ``QuotesScripts.quote``."""
         with on_cluster((self.site.for_job(resources) if resources else self.site.for_controller()).cluster):
             return quote_script(script, resources, self.site, self._cluster)
 
+    @on_its_cluster
     def launch(self, launch: Launch) -> None:
         """Submit every chunk, or as many tasks as the queue takes: any task can do any shard.
 
@@ -300,7 +330,7 @@ class SlurmExecutor(SlurmQueue):
             launch = replace(launch, num_tasks=self.num_tasks(launch.num_tasks))
         chunks, job_id = chunks_of(launch, self.max_array_size, packing), ""
         self.code.record(launch)
-        details = {"packing": asdict(packing)} if packing else {}
+        details = {"route": current_cluster(), **({"packing": asdict(packing)} if packing else {})}
         record_intent(self._fitted(launch), SlurmExecutor.name, self.cluster_name, details)
         mark_preemptible(launch, self.site, self._cluster)
         for chunk in chunks:
@@ -356,6 +386,10 @@ class SlurmExecutor(SlurmQueue):
         )
         return job_id
 
+    def can_queue_behind(self, job: Job, parent: Launch) -> bool:
+        """As ``SpansClusters.can_queue_behind``; SLURM has no dependencies across clusters."""
+        return find_route(job, self.site) == find_route(parent, self.site)
+
     def awaited_ids(self, launch: Launch) -> list[str]:
         """Ids of the chunks that must succeed before a child may start; of a gang's segments the last."""
         ids = self.job_ids(launch)
@@ -377,6 +411,7 @@ class SlurmExecutor(SlurmQueue):
             launches, queue
         )
 
+    @on_its_cluster
     def tasks_left(self, launch: Launch) -> set[int] | None:
         """Array tasks that ``squeue`` still knows; None for a gang, and while it does not answer."""
         return queries.query_tasks_left(launch, chunks_of(launch, self.max_array_size))
@@ -385,6 +420,7 @@ class SlurmExecutor(SlurmQueue):
         """Tasks that are queued, by launch and SLURM's reason; None while ``squeue`` does not answer."""
         return queries.query_pending(launches)
 
+    @on_its_cluster
     def ends(self, launch: Launch) -> dict[str, str]:
         """Failures of the tasks of a launch, by sacct if it answers, and by a gang's logs."""
         return queries.query_ends(launch)
@@ -394,22 +430,10 @@ class SlurmExecutor(SlurmQueue):
 
     def cancel(self, launches: Sequence[Launch]) -> None:
         """Cancel by name: it holds the token, so no other job can be hit."""
-        names = [
-            job_name(launch, chunk) for launch in launches for chunk in chunks_of(launch, self.max_array_size)
-        ]
-        if names:
-            cancel_jobs(names)
-
-
-def _query_array_size(cluster: ClusterFacts, site: str) -> tuple[int, str]:
-    limit = cluster.array_size()
-    if limit is None:
-        raise SubmissionError(
-            "the cluster does not report its MaxArraySize",
-            where="scontrol show config",
-            fix=f"set max_array_size in site {site}",
-        )
-    return limit[0], f"{limit[1]} of the cluster"
+        for route, group in group_by_route(launches, self.site).items():
+            chunks = [(each, chunk) for each in group for chunk in chunks_of(each, self.max_array_size)]
+            with on_cluster(route):
+                cancel_jobs([job_name(*each) for each in chunks])
 
 
 def check_folder(folder: JobFolder) -> None:

@@ -8,11 +8,12 @@ import functools
 import getpass
 import math
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import read_config, run_client
+from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
 from tokenmill.executors.backends.slurm.policy.user_limits import (
     QOS_COLUMNS,
     UserLimits,
@@ -256,6 +257,26 @@ def fitted(resources: Resources, site: Site, cluster: ClusterFacts) -> Resources
     parts = tuple(with_cpus(*each) for each in _placed_parts(resources, site))
     resources = _with_site_time(resources, site)
     return replace(resources, parts=parts) if resources.parts else replace(resources, cpus=parts[0].cpus)
+
+
+def query_array_size(site: Site, facts: Mapping[str, ClusterFacts]) -> tuple[int, str]:
+    """Return the largest array that all of a site's clusters take, and the setting that limits it.
+
+    Raises:
+        SubmissionError: a cluster does not report it.
+    """
+    limits = []
+    for route in site.clusters:
+        with on_cluster(route):
+            limit = facts[route].array_size()
+        if limit is None:
+            raise SubmissionError(
+                "the cluster does not report its MaxArraySize",
+                where="scontrol show config",
+                fix=f"set max_array_size in site {site.name}",
+            )
+        limits.append((limit[0], f"{limit[1]} of the cluster {route}".strip()))
+    return min(limits)
 
 
 def without_unknown_memory(site: Site, cluster: ClusterFacts) -> Site:

@@ -10,7 +10,7 @@ from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import run_client
 from tokenmill.executors.backends.slurm.obstacles.history import read_request
 from tokenmill.executors.backends.slurm.packing.arithmetic import read_packing
-from tokenmill.executors.backends.slurm.queue_view import jobs_command
+from tokenmill.executors.backends.slurm.queue_view import jobs_command, query_queues
 from tokenmill.executors.backends.slurm.script import NAME_PREFIX, LaunchChunk, job_name, parts_of
 from tokenmill.executors.backends.slurm.states import ends_of, ran_out_of_memory
 from tokenmill.executors.launch import Launch
@@ -62,14 +62,13 @@ def query_tasks_left(launch: Launch, chunks: Sequence[LaunchChunk]) -> set[int] 
 def query_pending(launches: Sequence[Launch]) -> dict[tuple[str, str], int] | None:
     """Count the queued tasks by launch and SLURM's reason; None while ``squeue`` does not answer."""
     try:
-        jobs = jobs_command(submission_of(launch.folder, launch.token) for launch in launches)
-        command = [*jobs, "--array", "--states=PENDING", "--format=%j|%r"]
-        answer = run_client(command)
+        submissions = [submission_of(launch.folder, launch.token) for launch in launches]
+        lines = query_queues(submissions, ["--array", "--states=PENDING", "--format=%j|%r"])
     except SubmissionError:
         return None
     tokens = {launch.token for launch in launches}
     counts: Counter[tuple[str, str]] = Counter()
-    for line in answer.splitlines():
+    for line in lines:
         name, _, reason = line.strip().partition("|")
         if name.startswith(NAME_PREFIX + "-") and name.split("-")[-2] in tokens:
             counts[name.split("-")[-2], reason] += 1

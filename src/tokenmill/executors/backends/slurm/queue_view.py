@@ -37,6 +37,19 @@ def jobs_command(submissions: Iterable[Submission | None]) -> list[str]:
     return [users if word == "--me" else word for word in OWN_JOBS]
 
 
+def query_queues(
+    submissions: Sequence[Submission | None], options: Sequence[str], timeout_seconds: float | None = None
+) -> list[str]:
+    """Lines of ``squeue`` on all clusters of some submissions; raises SubmissionError if one is silent."""
+    lines: list[str] = []
+    for route in sorted({each.route for each in submissions if each}) or [""]:
+        with on_cluster(route):
+            answer = run_client([*jobs_command(submissions), *options], timeout_seconds=timeout_seconds)
+        known = set(lines)  # a route may name the local cluster
+        lines += [line for line in answer.splitlines() if line not in known]
+    return lines
+
+
 class QueueView:
     """One answer of ``squeue``, which is called when it is first needed.
 
@@ -68,16 +81,13 @@ class QueueView:
         """Token -> its jobs in the queue; None if SLURM does not answer."""
         if self._shared:
             return self._shared.listed
-        command = [*jobs_command(self.submissions.values()), "--format=%j|%i|%u|%T|%P|%r"]
-        lines: list[str] = []
         try:
-            for route in sorted({each.route for each in self.submissions.values()}) or [""]:
-                with on_cluster(route):
-                    lines += run_client(command, timeout_seconds=self._timeout_seconds).splitlines()
+            options = ["--format=%j|%i|%u|%T|%P|%r"]
+            lines = query_queues(list(self.submissions.values()), options, self._timeout_seconds)
         except SubmissionError:
             return None
         jobs = defaultdict(list)
-        for line in dict.fromkeys(lines):  # a route may name the local cluster
+        for line in lines:
             fields = line.strip().split("|", 5)
             if len(fields) == len(QueuedJob._fields) and fields[0].startswith("tokenmill-"):
                 jobs[fields[0].split("-")[-2]].append(QueuedJob(*fields))

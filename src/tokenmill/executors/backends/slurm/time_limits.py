@@ -1,9 +1,15 @@
 """Finds the jobs that ask for more time than their partition or QOS allows, before they are submitted."""
 
+import contextlib
 import shlex
 from collections.abc import Sequence
 
+from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.limits import ClusterFacts, fitted
+from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
+from tokenmill.executors.backends.slurm.placement.routing import (
+    group_by_route,
+)
 from tokenmill.executors.backends.slurm.policy.requests import find_smallest_request
 from tokenmill.executors.backends.slurm.policy.user_limits import JOBS, PolicyLimit
 from tokenmill.executors.job import Job
@@ -13,6 +19,16 @@ __all__ = ["describe_excess_time"]
 
 _MAX_OVERRIDES = 3
 """For more jobs, one line in the site's file is the shorter fix."""
+
+
+def check_time_limits(jobs: Sequence[Job], site: Site) -> list[str]:
+    """As ``describe_excess_time``, on each job's cluster; the driver waits for one that does not answer."""
+    lines = []
+    for route, group in group_by_route(jobs, site).items():
+        # The facts are its own, since the empty answers of an outage must not shape later submissions.
+        with on_cluster(route), contextlib.suppress(SubmissionError):
+            lines += describe_excess_time(group, site, ClusterFacts())
+    return lines
 
 
 def describe_excess_time(jobs: Sequence[Job], site: Site, cluster: ClusterFacts) -> list[str]:

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from tokenmill.environment import variable
-from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.client import find_refusal
 from tokenmill.executors.backends.slurm.limits import ClusterFacts, Fields
 from tokenmill.executors.backends.slurm.placement.clusters import current_cluster
+from tokenmill.executors.backends.slurm.policy.checks import LimitProblem
 from tokenmill.executors.backends.slurm.script import part_flags, part_sites, parts_of
 from tokenmill.executors.job import GangPart, Job
 from tokenmill.executors.sites.flags import Flags
@@ -86,29 +86,26 @@ def _list_lineage(cluster: ClusterFacts, account: str) -> list[str]:
     return lineage
 
 
-def check_access(jobs: Sequence[Job], site: Site, cluster: ClusterFacts) -> None:
-    """Raise ``ConfigError`` if one of the current cluster's jobs may not run where its section puts it."""
-    checked: set[str] = set()
+def find_access_problems(jobs: Sequence[Job], site: Site, cluster: ClusterFacts) -> list[LimitProblem]:
+    """Return a problem for each section that puts jobs of the current cluster where they may not run."""
+    problems: dict[tuple[str, bool], LimitProblem | None] = {}
     for job in jobs:
         parts = parts_of(job.resources)
-        for part, place in zip(parts, part_sites(parts, site, job.resources.section), strict=True):
-            key = "gpu_jobs" if part.gpus else "cpu_jobs"
+        section = job.resources.section
+        for part, place in zip(parts, part_sites(parts, site, section), strict=True):
             if place.cluster != current_cluster():
-                raise ConfigError(
-                    "the parts of a gang would run on different clusters",
-                    where=f"job {job.name}, site {site.name}",
-                    fix="give the site a section with one cluster and partition, "
-                    f"then --set jobs.{job.name}.resources.section=NAME",
-                )
-            if f"{key} {job.resources.section}" not in checked:
-                checked.add(f"{key} {job.resources.section}")
-                if job.resources.section:
-                    key = f"sections.{job.resources.section}"
-                _check_place(part.gpus, place, cluster, f"job {job.name}", key)
+                text = f"{job.name}: its parts would run on different clusters"
+                fix = f"add a section with one cluster, then --set jobs.{job.name}.resources.section=NAME"
+                return [LimitProblem(text=text, fix=fix, is_final=True)]
+            kind = "gpu_jobs" if part.gpus else "cpu_jobs"
+            key = f"sections.{section}" if section else kind
+            if (key, part.gpus > 0) not in problems:
+                problems[key, part.gpus > 0] = _check_place(part.gpus, place, cluster, job.name, key)
     # Without values of their own, controllers go where CPU jobs do; a run of GPU jobs may need neither.
     controller = site.for_controller()
     if site.controllers.given() and site.nodes_can_submit and controller.cluster == current_cluster():
-        _check_place(0, controller, cluster, "the run's controllers", "controllers")
+        problems["controllers", False] = _check_place(0, controller, cluster, "controllers", "controllers")
+    return [each for each in problems.values() if each]
 
 
 def trial_flags(site: Site, gpus: int = 0) -> Flags:
@@ -116,7 +113,7 @@ def trial_flags(site: Site, gpus: int = 0) -> Flags:
     return part_flags({"nodes": "1", "time": "5"}, GangPart(ranks=1, gpus=gpus, memory_bytes=10**9), site)
 
 
-def _check_place(gpus: int, site: Site, cluster: ClusterFacts, subject: str, key: str) -> None:
+def _check_place(gpus: int, site: Site, cluster: ClusterFacts, subject: str, key: str) -> LimitProblem | None:
     flags = trial_flags(site, gpus)
     named, account, qos = (
         str(flags.get(name) or variable(f"SBATCH_{name.upper()}")) for name in ("partition", "account", "qos")
@@ -126,25 +123,18 @@ def _check_place(gpus: int, site: Site, cluster: ClusterFacts, subject: str, key
     ]
     faults = [_find_fault(cluster, name, Charge(account, qos)) for name in partitions]
     if not faults or not all(faults):
-        return
+        return None
     refusal = find_refusal(flags)
     is_confirmed = re.search("Invalid (account|qos)", refusal)
     if not is_confirmed and not (named and _queues_in_vain(cluster, account)):
-        return
+        return None
     charges = list_charges(cluster, partitions[0])
     if charges:
         best = min(charges, key=lambda each: (each.account != account, each.qos != qos))
-        fix = f'write under {key} in the site: {{account: "{best.account}", qos: "{best.qos}"}}'
+        fix = f'under {key} in the site, write account: "{best.account}" and qos: "{best.qos}"'
     else:
         fix = f"write another partition or account under {key}; `tokenmill site new --probe` lists yours"
-    accounts = ", ".join(dict.fromkeys(each.account for each in charges))
-    raise ConfigError(
-        faults[0],
-        where=f"site {site.name}, {subject}",
-        expected=f"one of your accounts for it: {accounts}" if accounts else "",
-        got=refusal,
-        fix=fix,
-    )
+    return LimitProblem(text=f"{subject}: {faults[0]}", fix=fix, is_final=True)
 
 
 def _queues_in_vain(cluster: ClusterFacts, account: str) -> bool:

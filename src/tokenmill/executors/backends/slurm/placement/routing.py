@@ -33,24 +33,17 @@ def group_by_route(subjects: Iterable[_Subject], site: Site) -> dict[str, list[_
 
 
 def on_its_cluster(method: _Method) -> _Method:
-    """Run a method of an executor on the cluster of the launch, job or resources among its arguments."""
+    """Run a method of an executor on the cluster of the launch, job or resources among its arguments.
+
+    A method without any is about controllers, and runs on theirs.
+    """
 
     @functools.wraps(method)
     def routed(self: Any, *args: Any, **kwargs: Any) -> Any:
         given = (*args, *kwargs.values())
-        subject = next(each for each in given if isinstance(each, Launch | Job | Resources))
-        with on_cluster(find_route(subject, self.site)):
-            return method(self, *args, **kwargs)
-
-    return cast("_Method", routed)
-
-
-def on_controller_cluster(method: _Method) -> _Method:
-    """Run a method of an executor on the cluster of the site's controllers."""
-
-    @functools.wraps(method)
-    def routed(self: Any, *args: Any, **kwargs: Any) -> Any:
-        with on_cluster(self.site.for_controller().cluster):
+        subjects = [each for each in given if isinstance(each, Launch | Job | Resources)]
+        route = find_route(subjects[0], self.site) if subjects else self.site.for_controller().cluster
+        with on_cluster(route):
             return method(self, *args, **kwargs)
 
     return cast("_Method", routed)

@@ -11,6 +11,7 @@ from tokenmill import storage
 from tokenmill.errors import QueueFullError, SubmissionError
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.packing.nodes import node_size
+from tokenmill.executors.backends.slurm.placement.access import find_access_problems
 from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
 from tokenmill.executors.backends.slurm.placement.routing import find_route, group_by_route
 from tokenmill.executors.backends.slurm.policy import controllers
@@ -65,7 +66,9 @@ class RunPolicy:
         for route, group in group_by_route(jobs, self._site).items():
             # The facts are its own, since the empty answers of an outage must not shape later submissions.
             with on_cluster(route), contextlib.suppress(SubmissionError):
-                problems += find_problems(group, self._site, ClusterFacts())
+                facts = ClusterFacts()
+                problems += find_access_problems(group, self._site, facts)
+                problems += find_problems(group, self._site, facts)
         return problems
 
     def describe_problems(self, jobs: Sequence[Job]) -> list[str]:
