@@ -307,8 +307,7 @@ class SlurmExecutor(SlurmQueue):
     @on_its_cluster
     def quote(self, script: str, resources: Resources | None) -> list[Quote]:
         """As ``QuotesScripts.quote``."""
-        with on_cluster((self.site.for_job(resources) if resources else self.site.for_controller()).cluster):
-            return quote_script(script, resources, self.site, self._cluster)
+        return quote_script(script, resources, self.site, self._cluster)
 
     @on_its_cluster
     def launch(self, launch: Launch) -> None:
