@@ -83,6 +83,8 @@ class JobGroup:
     """Expected time of the jobs whose work is known; of a trainer, its time limit."""
     time_seconds: int
     """Time limit."""
+    shard_seconds: float = 0.0
+    """Time to allow for the longest shard, and so for an allocation that is shortened."""
     is_concurrent: bool = False
     """Whether the jobs must all run at once."""
 
@@ -134,8 +136,18 @@ def _add_followers(first: JobDemand, others: Sequence[JobDemand], awaited: set[s
     limit = max(round(with_margin), *(each.time_seconds for each in members))
     num_tasks = tuple(min(each.num_tasks, num_nodes * each.tasks_per_node) for each in members)
     seconds = sum(each.estimate_seconds(num_nodes) for each in members if each.work_seconds)
+    shard_seconds = max(
+        _TIME_MARGIN * each.work_seconds / each.num_shards or each.estimate_seconds(1) for each in members
+    )
     names = tuple(each.name for each in members)
-    return JobGroup(jobs=names, num_tasks=num_tasks, num_nodes=num_nodes, seconds=seconds, time_seconds=limit)
+    return JobGroup(
+        jobs=names,
+        num_tasks=num_tasks,
+        num_nodes=num_nodes,
+        seconds=seconds,
+        time_seconds=limit,
+        shard_seconds=shard_seconds,
+    )
 
 
 def _is_worthwhile(members: Sequence[JobDemand]) -> bool:

@@ -15,12 +15,15 @@ from tokenmill.api.placement import PlacementOptions, make_executor, make_idle_e
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.backends.slurm.client import run_client
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
+from tokenmill.executors.backends.slurm.policy.maintenance import Reservations
 from tokenmill.executors.backends.slurm.sharing import held
 from tokenmill.executors.backends.slurm.sharing.room import place_tasks
 from tokenmill.executors.backends.slurm.sharing.steps import build_prologue
 from tokenmill.executors.backends.slurm.supervisor.allocation import NodeFault
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.job import Resources
 from tokenmill.operations.cancel import cancel
 from tokenmill.values import plain
@@ -94,6 +97,15 @@ def test_lost_nodes_and_a_changed_time_limit(monkeypatch, tmp_path):
     assert (list(allocation.nodes), allocation.is_ending) == (["n1", "n3", "n4"], False)
     allocation.refresh()
     assert (list(allocation.nodes), allocation.is_ending) == (["n1"], True)
+
+
+def test_a_shared_allocation_fits_before_a_maintenance(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(ClusterFacts, "partitions", {"cpu": {"Default": "YES"}})
+    monkeypatch.setattr(ClusterFacts, "config", {"MaxArraySize": "11"})
+    monkeypatch.setattr(Reservations, "count_free_seconds", lambda *_: 7200)
+    previews = preview_recipe(chain(tmp_path), str(tmp_path / "run"), SlurmExecutor(SITE, only_look=True))
+    assert "--time=180\n#SBATCH --time-min=60\n" in previews[0].scripts[0]
 
 
 def test_outside_an_allocation_only_tasks_are_refused(monkeypatch):

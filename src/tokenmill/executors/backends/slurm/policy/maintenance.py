@@ -36,14 +36,20 @@ _COLUMNS = ("Name", "ArrayJobID", "Partition", "TimeLimit", "MinTime", "Reason")
 _log = logging.getLogger("tokenmill.slurm")
 
 
-def find_min_seconds(launch: Launch, site: Site) -> float:
-    """Return the shortest time limit with which a launch makes progress; 0 if it is not to be shortened."""
+def find_min_seconds(launch: Launch, site: Site, shard_seconds: float = 0.0) -> float:
+    """Return the shortest time limit with which a launch makes progress; 0 if it is not to be shortened.
+
+    ``shard_seconds`` is the time for the longest shard of a shared allocation that is not recorded yet.
+    """
     flags = {name.replace("_", "-") for name in site.for_job(launch.asked).flags}
     if not site.shorten_jobs or launch.asked.parts or flags & {"time-min", "reservation"}:
         return 0
     seconds = max(_MIN_SECONDS, _MIN_NOTICES * site.signal_seconds)
     if launch.folder.job.layout == "gang":
         return seconds
+    if launch.allocation:
+        shard_seconds = shard_seconds or launch.folder.intent(launch.token).get("shard_seconds", 0.0)
+        return max(seconds, shard_seconds + site.signal_seconds)
     # An array saves only whole shards, and its time limit is meant for all the shards of a task.
     shards_per_task = (launch.folder.num_shards() or 0) // launch.num_tasks
     if shards_per_task < 2:

@@ -167,6 +167,10 @@ class RunPolicy:
         waiting = [
             each for each in launches if any(job.state == "PENDING" for job in queue.jobs(each.token) or ())
         ]
+        # The first job of a shared allocation stands for all.
+        waiting = [
+            each for each in waiting if each.token not in each.folder.intent(each.token).get("after", ())
+        ]
         for route, group in group_by_route(waiting, self._site).items():
             with on_cluster(route), contextlib.suppress(SubmissionError):
                 self.shortener.update(group, queue)

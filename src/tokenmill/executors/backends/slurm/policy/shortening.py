@@ -14,7 +14,7 @@ from tokenmill.executors.backends.slurm.policy.maintenance import (
 )
 from tokenmill.executors.backends.slurm.policy.requests import read_headers
 from tokenmill.executors.backends.slurm.policy.user_limits import seconds_of
-from tokenmill.executors.backends.slurm.script import NAME_PREFIX, LaunchChunk, header_line
+from tokenmill.executors.backends.slurm.script import LaunchChunk, header_line
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.stop import TIME_MIN_JSON
@@ -69,9 +69,7 @@ class JobShortener:
             return
         wanted: dict[str, float] = {}
         for launch in launches:
-            # A shared allocation has another name, and a time limit that all of its jobs need.
-            prefix = f"{NAME_PREFIX}-{launch.folder.job.name}-"
-            jobs = [job for job in queue.jobs(launch.token) or () if job.name.startswith(prefix)]
+            jobs = queue.jobs(launch.token) or ()
             pending = [job for job in jobs if job.state == "PENDING" and job.reason != "Dependency"]
             if not pending:
                 continue

@@ -14,6 +14,8 @@ from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize, Pack
 from tokenmill.executors.backends.slurm.packing.choice import find_rules
 from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
 from tokenmill.executors.backends.slurm.placement.routing import find_route
+from tokenmill.executors.backends.slurm.policy.maintenance import find_min_seconds
+from tokenmill.executors.backends.slurm.policy.run_policy import RunPolicy
 from tokenmill.executors.backends.slurm.script import sets_shape
 from tokenmill.executors.backends.slurm.shape import choose_tasks_per_node
 from tokenmill.executors.backends.slurm.sharing.room import place_tasks
@@ -42,6 +44,7 @@ class _SharingExecutor(Protocol):
 
     site: Site
     code: LaunchCode
+    limit_policy: RunPolicy
 
     @property
     def fitted_site(self) -> Site: ...
@@ -162,7 +165,10 @@ class SlurmGroups:
         parent_ids = dict.fromkeys(
             job_id for parent in first.after for job_id in executor.awaited_ids(parent)
         )
-        return request, request.build_script(list(parent_ids), executor.code.snapshot(first))
+        script = request.build_script(list(parent_ids), executor.code.snapshot(first))
+        min_seconds = find_min_seconds(first, executor.site, group.shard_seconds)
+        with on_cluster(find_route(first.asked, executor.site)):
+            return request, executor.limit_policy.shortener.with_minimum(script, min_seconds)
 
     def preview(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> tuple[str, float, float]:
         """As ``GroupSubmitter.preview``."""
@@ -181,25 +187,31 @@ class SlurmGroups:
         storage.write_atomic(storage.join(request.url, "allocation.json"), record)
         try:
             with on_cluster(route):
-                self._queue(request, script, route)
+                self._queue(request, script, {"route": route, "shard_seconds": group.shard_seconds})
         except SubmissionError as error:
             if error.tag == "no_answer":  # it may be queued; the next answer of SLURM decides
                 return list(request.launches)
             for url in (request.url, *(launch.url for launch in request.launches)):
                 shutil.rmtree(storage.local_path(url), ignore_errors=True)
+            if isinstance(error, QueueFullError):
+                self._executor.limit_policy.note_full_queue()
             if error.tag == "may_pass" or isinstance(error, QueueFullError):
                 raise
             warn_once(f"SLURM refused a shared allocation, so its first job is submitted alone: {error.got}")
             return []
         return list(request.launches)
 
-    def _queue(self, request: GroupRequest, script: str, route: str) -> None:
+    def _queue(self, request: GroupRequest, script: str, details: Mapping[str, object]) -> None:
         executor = self._executor
         first = request.launches[0]
+        executor.limit_policy.keep_slot(script, first.asked)
         for launch in request.launches:
             executor.code.record(launch)
-            record_intent(launch, "slurm", executor.cluster_name, {"route": route})
+            record_intent(
+                launch, "slurm", executor.cluster_name, {**details, "time_seconds": request.time_seconds}
+            )
             storage.write_atomic(storage.join(launch.url, "chunk0.sbatch"), script.encode())
+        executor.limit_policy.shortener.record(script, first)
         record_quotes(first.url, executor.quote(script, first.asked))
         path = str(storage.local_path(storage.join(first.url, "chunk0.sbatch")))
         on_silence = SchedulerOutage(first.folder.run_url).note_silence
