@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +19,13 @@ class Config:
     """Shards that must have begun before any continues."""
     fault: str = ""
     """Of shard 0: dies_once, dies, grows or waits; of all shards: all_die."""
+
+
+class LateNotice:
+    """Repeats the notice while the interpreter exits."""
+
+    def __del__(self, send=signal.raise_signal, number=signal.SIGUSR1):
+        send(number)
 
 
 def wait_for(condition):
@@ -40,6 +48,7 @@ def run(config: Config, task) -> None:
         wait_for(lambda: not ballast)
     if fault == "waits":
         wait_for(task.stop_requested)
+        sys.late_notice = LateNotice()
         raise TaskStopped
     seen = [os.environ.get(name) for name in ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS")]
     mark.write_text(json.dumps(seen))

@@ -176,10 +176,13 @@ class Scheduler(Protocol):
 
 @runtime_checkable
 class PacksWorkers(Protocol):
-    """A further method of an executor whose limit on tasks depends on how many of them fit on a node."""
+    """Further methods of an executor whose limits depend on how many tasks fit on a node."""
 
     def count_tasks(self, resources: Resources, num_shards: int) -> int:
         """Tasks of an array's launch for so many shards; it is asked in place of ``num_tasks``."""
+
+    def bound_workers(self, resources: Resources) -> Resources:
+        """As ``Scheduler.bounded``, in whose place it is asked for an array."""
 
 
 @runtime_checkable

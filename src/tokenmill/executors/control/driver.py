@@ -59,7 +59,7 @@ from tokenmill.executors.launch import (
     new_token,
 )
 from tokenmill.executors.leases import LaunchMonitor
-from tokenmill.executors.planning.forecast import Forecast, JobSize
+from tokenmill.executors.planning.forecast import Forecast, JobSize, bound_resources
 from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.executors.run_state import JobStatus, excused_jobs, job_status
 from tokenmill.executors.waiting.losses import report_loss
@@ -462,9 +462,7 @@ class Driver:
         return sorted(set(range(folder.num_shards() or 0)) - folder.done() - folder.quarantined().keys())
 
     def _bounded(self, node: Node) -> Resources | None:
-        return (
-            self._scheduler.bounded(self._sizer.place(node.job.name).resources) if self._scheduler else None
-        )
+        return bound_resources(self._sizer.place(node.job.name), self._scheduler) if self._scheduler else None
 
     def statuses(self) -> list[JobStatus]:
         """State of every job."""

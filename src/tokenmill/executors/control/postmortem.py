@@ -69,11 +69,12 @@ def classify_losses(
     counts: dict[str, int] = {}
     failed: set[int] = set()
     of_launch = read_records(folder.recent_attempts(launch), folder.launch_number)
+    has_pools = folder.job.layout == "array" and {"packing", "allocation"} & folder.intent(launch).keys()
     for record in of_launch:
         if record.outcome == "running":
             kind = mark_lost(folder, record.stored, ends.get(str(record.stored.get("scheduler_id")), ""))
             counts[kind] = counts.get(kind, 0) + 1
-        elif record.outcome == "lost" and "packing" in folder.intent(launch):
+        elif record.outcome == "lost" and has_pools:
             counts[record.kind] = counts.get(record.kind, 0) + 1
         # A gang's supervisor or a pool of workers may have classified attempts already.
         if record.outcome in ("running", "error", "lost"):

@@ -119,6 +119,13 @@ def num_tasks_of(job: Job, num_shards: int, executor: Executor) -> int:
     return max(1, executor.num_tasks(job.resources.tasks_for(num_shards)))
 
 
+def bound_resources(job: Job, scheduler: Scheduler) -> Resources:
+    """Return a job's resources, with their growth after failures capped at the cluster's limits."""
+    if job.layout == "array" and isinstance(scheduler, PacksWorkers):
+        return scheduler.bound_workers(job.resources)
+    return scheduler.bounded(job.resources)
+
+
 def granted_resources(job: Job, size: JobSize, executor: Executor) -> Resources:
     """Return a job's resources with the time and memory that its size needs, within the cluster's limits."""
     own = job.resources
@@ -128,5 +135,5 @@ def granted_resources(job: Job, size: JobSize, executor: Executor) -> Resources:
     if wanted == own or not isinstance(executor, Scheduler):
         return wanted
     caps = replace(own, max_time_seconds=wanted.time_seconds, max_memory_bytes=wanted.memory_bytes)
-    granted = executor.bounded(caps)
+    granted = bound_resources(replace(job, resources=caps), executor)
     return replace(own, time_seconds=granted.max_time_seconds, memory_bytes=granted.max_memory_bytes)

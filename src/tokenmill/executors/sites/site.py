@@ -69,7 +69,7 @@ class Site:
     max_array_size: int = 0
     """Largest array of the cluster; 0: ask ``scontrol show config``."""
     max_tasks: int = 1000
-    """Maximum array tasks in one launch of a job."""
+    """Maximum array tasks in one launch of a job; if its workers are packed, the maximum nodes."""
     srun_args: tuple[str, ...] = ()
     """Further arguments of ``srun`` for gangs."""
     flags: Mapping[str, str | bool] = field(default_factory=dict)

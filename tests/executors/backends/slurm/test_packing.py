@@ -9,7 +9,7 @@ import pytest
 from entries import lab_site
 
 from tokenmill import storage
-from tokenmill.errors import ConfigError
+from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm import client, executor, limits, queries
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.packing import nodes
@@ -19,7 +19,6 @@ from tokenmill.executors.backends.slurm.packing.arithmetic import (
     PackingRules,
     pack_workers,
 )
-from tokenmill.executors.backends.slurm.packing.refusal import check_worker_size
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.control.preview import preview_recipe
@@ -28,6 +27,7 @@ from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.launch import Launch, launches_of
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.planning.forecast import bound_resources
 from tokenmill.executors.sites.container import Container
 from tokenmill.executors.sites.site import Site
 
@@ -186,10 +186,16 @@ def test_old_frozen_code_gets_no_pool(answers, tmp_path):
 
 @pytest.mark.parametrize(("key", "size"), [("cpus", 16), ("gpus", 4), ("memory_bytes", 64_000 * 2**20)])
 def test_a_worker_larger_than_a_node_is_refused(answers, key, size):
-    site = Site(name="s", partition="cpu")
-    with pytest.raises(ConfigError, match=f"--set jobs.work.resources.{key}={size};"):
-        check_worker_size(make_recipe(1, **{key: size + 1}).jobs[0], site, limits.ClusterFacts())
-    check_worker_size(make_recipe(1, **{key: size}).jobs[0], site, limits.ClusterFacts())
+    policy = SlurmExecutor(Site(name="s", partition="cpu")).limit_policy
+    with pytest.raises(SubmissionError, match=f"--set jobs.work.resources.{key}={size};"):
+        policy.admit(make_recipe(1, **{key: size + 1}).jobs)
+    assert policy.admit(make_recipe(1, **{key: size}).jobs) == []
+
+
+@pytest.mark.parametrize(("flags", "cap"), [({}, 5 * GB), ({"mem": ""}, 5 * GB), ({"mem": "1G"}, 2 * GB)])
+def test_memory_grows_up_to_a_whole_node_even_if_none_is_asked_for(answers, flags, cap):
+    site = Site(name="s", whole_nodes=True, memory_bytes_per_node=5 * GB, flags=flags)
+    assert bound_resources(make_recipe(1).jobs[0], SlurmExecutor(site)).max_memory_bytes == cap
 
 
 @pytest.mark.slurm

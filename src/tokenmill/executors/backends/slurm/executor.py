@@ -225,7 +225,8 @@ class SlurmExecutor(SlurmQueue):
         """Limits on submissions, each with its source."""
         size, source = self._array_limit
         return [
-            f"at most {self.site.max_tasks:,} tasks in a launch of a job: max_tasks of site {self.site.name}",
+            f"at most {self.site.max_tasks:,} tasks in a launch of a job: max_tasks of site {self.site.name}"
+            "; of a job with pools of workers, so many nodes",
             f"at most {size:,} tasks in an array: {source}",
         ]
 
@@ -248,6 +249,11 @@ class SlurmExecutor(SlurmQueue):
     def count_tasks(self, resources: Resources, num_shards: int) -> int:
         """As ``PacksWorkers.count_tasks``."""
         return choice.count_tasks(self.site, self._cluster, resources, num_shards)
+
+    @on_its_cluster
+    def bound_workers(self, resources: Resources) -> Resources:
+        """As ``PacksWorkers.bound_workers``."""
+        return choice.bound_workers(self.site, self._cluster, resources)
 
     @on_its_cluster
     def packing(self, launch: Launch) -> Packing | None:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from tokenmill.errors import SubmissionError
-from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, count_gpus, fitted
+from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, bounded, count_gpus, fitted
 from tokenmill.executors.backends.slurm.packing.arithmetic import (
     NodeSize,
     Packing,
@@ -15,11 +15,12 @@ from tokenmill.executors.backends.slurm.packing.arithmetic import (
 from tokenmill.executors.backends.slurm.packing.command import POOL_MODULE
 from tokenmill.executors.backends.slurm.packing.nodes import count_nodes, node_size, without_reserved
 from tokenmill.executors.backends.slurm.script import LaunchChunk, flags_of, part_flags, parts_of
+from tokenmill.executors.failures import memory_cap
 from tokenmill.executors.frozen.launches import LaunchCode
 from tokenmill.executors.job import GangPart, Resources
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.billing import GPU, parse_tres
-from tokenmill.executors.sites.flags import Flags
+from tokenmill.executors.sites.flags import MEMORY, Flags
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.submissions import warn_once
 
@@ -35,6 +36,23 @@ def count_tasks(site: Site, cluster: ClusterFacts, resources: Resources, num_sha
     return find_rules(site, cluster, resources).count_tasks(
         _size_worker(site, cluster, resources), num_shards
     )
+
+
+def bound_workers(site: Site, cluster: ClusterFacts, resources: Resources) -> Resources:
+    """Return an array's resources, with their growth after failures capped at what a worker can get.
+
+    On a whole node fewer workers have more memory each, even if the site allows no flag for memory.
+    """
+    capped = bounded(resources, site, cluster)
+    own = site.for_job(resources)
+    flags = flags_of(own, has_gpus=resources.gpus > 0)
+    if own.packing == "never" or any(flags.get(name) not in (None, False, "", "0") for name in MEMORY):
+        return capped
+    node = find_rules(site, cluster, resources).node
+    if not (node.is_whole and node.memory_bytes):
+        return capped
+    max_bytes = min(memory_cap(resources), node.memory_bytes)
+    return replace(capped, max_memory_bytes=max(resources.memory_bytes, max_bytes))
 
 
 def choose_packing(launch: Launch, site: Site, cluster: ClusterFacts, code: LaunchCode) -> Packing | None:

@@ -1,7 +1,7 @@
 """The pool: the process that runs the workers of an array on one node, and replaces those that die.
 
 Workers are forks of the pool, so that a node imports tokenmill, and starts a container, once instead of once
-for each core. They take shards by leases as all tasks do. The pool calls none of SLURM's programs.
+for each core. They take shards by leases as all tasks do. The pool needs none of SLURM's programs.
 """
 
 import argparse
@@ -117,6 +117,8 @@ class WorkerPool:
         except TokenmillError as error:
             code = worker.report_error(error)
         member.link.has_returned.value = True
+        # The notice may come from SLURM and again from the pool, when the exiting Python has no handler.
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
         sys.exit(code)  # not os._exit, which would skip the exit handlers of the entry's libraries
 
     def _send(self, number: int) -> None:

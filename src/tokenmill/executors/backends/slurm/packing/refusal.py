@@ -1,8 +1,8 @@
 """The refusal of workers that no node holds, before any job of their recipe is queued."""
 
-from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.packing.nodes import node_size
+from tokenmill.executors.backends.slurm.policy.checks import LimitProblem
 from tokenmill.executors.backends.slurm.script import flags_of
 from tokenmill.executors.job import Job
 from tokenmill.executors.sites.flags import MEMORY
@@ -11,16 +11,16 @@ from tokenmill.executors.sites.site import Site
 __all__: list[str] = []
 
 
-def check_worker_size(job: Job, site: Site, cluster: ClusterFacts) -> None:
-    """Raise ``ConfigError`` if a task of a job needs more than any node of its partition has."""
+def find_size_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProblem | None:
+    """Return the problem if a task of a job needs more than any node of its partition has."""
     resources = job.resources
     if resources.parts:  # each part has nodes of its own, which sbatch checks
-        return
+        return None
     site = site.for_job(resources)
     flags = flags_of(site, has_gpus=resources.gpus > 0)
     node = node_size(site, cluster, resources)
     if not (site.partition or flags.get("partition") or site.cores_per_node or node.is_whole):
-        return  # a plugin of the cluster may choose the partition by the size of the job
+        return None  # a plugin of the cluster may choose the partition by the size of the job
     sizes = {"gpus": node.gpus}
     if not flags.get("cpus-per-task"):  # a site's flag replaces the job's request
         sizes["cpus"] = node.cores
@@ -28,13 +28,13 @@ def check_worker_size(job: Job, site: Site, cluster: ClusterFacts) -> None:
         sizes["memory_bytes"] = node.memory_bytes
     exceeded = {key: size for key, size in sizes.items() if 0 < size < getattr(resources, key)}
     if not exceeded:
-        return
+        return None
     overrides = " ".join(f"--set jobs.{job.name}.resources.{key}={size}" for key, size in exceeded.items())
-    raise ConfigError(
-        "a worker is larger than a node",
-        where=f"job {job.name}, site {site.name}",
-        expected="at most " + ", ".join(f"{key}={size}" for key, size in exceeded.items()),
-        got=", ".join(f"{key}={getattr(resources, key)}" for key in exceeded),
+    asked = ", ".join(f"{key}={getattr(resources, key)}" for key in exceeded)
+    offered = ", ".join(f"{key}={size}" for key, size in exceeded.items())
+    return LimitProblem(
+        text=f"a worker of job {job.name} is larger than a node: it asks for {asked}, and a node has {offered}",
         fix=f"{overrides}; or name a section of the site with larger nodes: "
         f"--set jobs.{job.name}.resources.section=NAME",
+        is_final=True,
     )
