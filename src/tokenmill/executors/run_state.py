@@ -296,9 +296,8 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueAnswer | Non
         state, message = _cancelled_state(activity)
     elif leased:
         state = "running"
-        if not message:
-            progress = read_progress(folder, leased)
-            message = str(progress.get("text", ""))
+        progress = {} if message else read_progress(folder, leased)
+        message = message or str(progress.get("text", ""))
     elif activity.kind == "ended" and not driven:
         is_continued = queue is not None and queue.has_controller()
         state = state if is_continued else "stopped"

@@ -43,13 +43,14 @@ def watch_until_event(run):
     clock = Clock()
     watch = DriverWatch(str(run), clock)
     deadline = time.monotonic() + 60
-    while not (events := read_events(str(run))):
+    # A controller that the test holds in the queue is an obstacle as well.
+    while not (events := [each for each in read_events(str(run)).values() if each.kind != "obstacle"]):
         assert time.monotonic() < deadline
         watch.poll()
         clock.now = LOST_SECONDS
         time.sleep(0.05)
     watch.poll()
-    [event] = events.values()
+    [event] = events
     return event
 
 

@@ -26,7 +26,7 @@ from tokenmill.executors.leases import Observer
 from tokenmill.executors.run_state import recipe_status
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting import episodes, losses
-from tokenmill.executors.waiting.clock import AwakeTimeout
+from tokenmill.executors.waiting.clock import AwakeClock
 
 DRAINED = "Batch job submission failed: Required partition not available (inactive or drain)"
 UNKNOWN = "Batch job submission failed: Unspecified error"
@@ -271,8 +271,8 @@ def test_a_task_that_was_suspended_does_not_blame_its_peers(lab, pause_seconds, 
 
 
 def test_a_rank_does_not_time_out_during_a_suspension():
-    timeout = AwakeTimeout(10, iter([0, 1, HOUR, HOUR + 3, HOUR + 6]).__next__)
-    assert [timeout.is_over() for _ in range(4)] == [False, False, False, True]
+    waited = AwakeClock(iter([0, 1, HOUR, HOUR + 3, HOUR + 6]).__next__)
+    assert [waited() for _ in range(4)] == [1, 6, 9, 12]
 
 
 def test_a_gate_whose_jobs_are_refused_leaves_at_its_time_limit(lab, monkeypatch):

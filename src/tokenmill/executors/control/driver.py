@@ -62,6 +62,7 @@ from tokenmill.executors.leases import LaunchMonitor
 from tokenmill.executors.planning.forecast import Forecast, JobSize, bound_resources
 from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.executors.run_state import JobStatus, excused_jobs, job_status
+from tokenmill.executors.waiting.clock import AwakeClock
 from tokenmill.executors.waiting.losses import report_loss
 from tokenmill.object_store.retries import Backoff
 
@@ -189,7 +190,8 @@ class Driver:
         self.is_queued = False
         self.launch_seconds = 0.0
         self._clock = clock
-        self._monitor = LaunchMonitor(clock)
+        # A driver inside an allocation is suspended together with its tasks.
+        self._monitor = LaunchMonitor(AwakeClock(clock) if isinstance(executor, FitsLaunches) else clock)
         self._folded = self._clock()
 
     def tick(self) -> bool:

@@ -17,7 +17,7 @@ from tokenmill import storage
 from tokenmill.errors import GangError, StartError, WorldError
 from tokenmill.executors.frozen.versions import installation_id, read_code_digest
 from tokenmill.executors.job import Task, TaskStopped
-from tokenmill.executors.waiting.clock import AwakeTimeout
+from tokenmill.executors.waiting.clock import AwakeClock
 
 __all__ = ["START_SECONDS", "call_roll", "check_size", "stop_check"]
 
@@ -129,7 +129,7 @@ def _gather(
 ) -> dict[int, tuple[dict[str, Any], float]]:
     """Rank -> its message, and the time at which this rank saw it."""
     arrived: dict[int, tuple[dict[str, Any], float]] = {}
-    timeout = AwakeTimeout(timeout_seconds)
+    waited = AwakeClock()
     pause = 0.005
     while True:
         names = storage.list_names(task.exchange_url)
@@ -139,7 +139,7 @@ def _gather(
         missing = sorted(set(range(task.world_size)) - set(arrived))
         if not missing:
             return arrived
-        if timeout.is_over():
+        if waited() > timeout_seconds:
             task.findings[TIMEOUT_KEY] = True
             raise GangError(
                 "ranks did not come to the roll call",
@@ -153,10 +153,10 @@ def _gather(
 
 
 def _wait_for_roster(task: Task, timeout_seconds: float) -> dict[str, Any]:
-    timeout = AwakeTimeout(timeout_seconds)
+    waited = AwakeClock()
     pause = 0.005
     while (roster := task.published(_ROSTER)) is None:
-        if timeout.is_over():
+        if waited() > timeout_seconds:
             task.findings[TIMEOUT_KEY] = True
             raise GangError(
                 "rank 0 did not answer the roll call",

@@ -24,7 +24,7 @@ if TYPE_CHECKING:  # every worker imports this module, and hardly any has arrays
 
 from tokenmill import storage
 from tokenmill.errors import GangError
-from tokenmill.executors.waiting.clock import AwakeTimeout
+from tokenmill.executors.waiting.clock import AwakeClock
 
 __all__ = ["Bytes", "FileWorld", "Scalar", "TaskWorld", "timeout_error"]
 
@@ -140,13 +140,13 @@ class FileWorld(TaskWorld):
         return storage.join(self.url, f"round-{number}", f"{rank}.bin")
 
     def _wait(self) -> None:
-        timeout = AwakeTimeout(self.timeout_seconds)
+        waited = AwakeClock()
         pause = 0.001
         missing = set(range(self.world_size)) - {self.rank}
         while missing:
             names = storage.list_names(storage.join(self.url, f"round-{self._round}"))
             missing -= {int(name.partition(".")[0]) for name in names}
-            if missing and timeout.is_over():
+            if missing and waited() > self.timeout_seconds:
                 raise timeout_error(self, f"round {self._round} in {self.url}", sorted(missing))
             if missing:
                 self.check()

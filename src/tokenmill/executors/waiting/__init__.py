@@ -1,4 +1,4 @@
-"""What keeps the jobs of a run from working, and the alerts about it.
+"""Obstacles to the jobs of a run, and the alerts about them.
 
 reasons    SLURM's reasons and refusals -> their cause, and what a person can do
 episodes   the present wait of each job in the run folder, and one alert for it

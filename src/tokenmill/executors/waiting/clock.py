@@ -1,4 +1,4 @@
-"""A timeout that does not run while SLURM has suspended its process; the monotonic clock does."""
+"""Time that does not run while SLURM has suspended this process; the monotonic clock does."""
 
 import time
 from collections.abc import Callable
@@ -9,17 +9,17 @@ _MAX_STEP_SECONDS = 5.0
 """A longer gap between two polls means that this process did not run, nor presumably its peers."""
 
 
-class AwakeTimeout:
-    """The timeout of a loop that polls at least every second."""
+class AwakeClock:
+    """The clock of a loop that reads it every few seconds; it begins at 0."""
 
-    def __init__(self, seconds: float, clock: Callable[[], float] = time.monotonic) -> None:
-        self._left_seconds = seconds
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._polled_at = clock()
+        self._read_at = clock()
+        self._seconds = 0.0
 
-    def is_over(self) -> bool:
-        """Count the time since the last call, and return whether all of it is used up."""
+    def __call__(self) -> float:
+        """Return the seconds for which this process has run."""
         now = self._clock()
-        self._left_seconds -= min(now - self._polled_at, _MAX_STEP_SECONDS)
-        self._polled_at = now
-        return self._left_seconds < 0
+        self._seconds += min(now - self._read_at, _MAX_STEP_SECONDS)
+        self._read_at = now
+        return self._seconds

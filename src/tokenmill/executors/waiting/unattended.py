@@ -1,4 +1,4 @@
-"""Alerts of a run without a driver: whoever passes by polls its queue once, and sends what is new."""
+"""Alerts of a run without a driver: a gate or cron polls its queue once, and sends what is new."""
 
 import contextlib
 import math

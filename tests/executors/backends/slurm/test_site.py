@@ -251,7 +251,7 @@ class TestInterruptions:
         def disturb():
             if list(tmp_path.glob("run/events/obstacle-*")):
                 cluster.client("scontrol", "update", "partition=cpu", "state=UP")
-            elif folders_of(str(tmp_path / "run"))["a"].attempts():
+            elif list(tmp_path.glob("run/jobs/*/holds/0.json")):
                 stop()
 
         gang = replace(job(ranks=1), entry="gang_entries.counting", config={"steps": 2, "holds": [0]})
