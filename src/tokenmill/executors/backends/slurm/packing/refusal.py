@@ -33,7 +33,7 @@ def find_size_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProbl
     asked = ", ".join(f"{key}={getattr(resources, key)}" for key in exceeded)
     offered = ", ".join(f"{key}={size}" for key, size in exceeded.items())
     return LimitProblem(
-        text=f"a worker of job {job.name} is larger than a node: it asks for {asked}, and a node has {offered}",
+        text=f"a worker of job {job.name} is larger than a node: it needs {asked}, and a node has {offered}",
         fix=f"{overrides}; or name a section of the site with larger nodes: "
         f"--set jobs.{job.name}.resources.section=NAME",
         is_final=True,

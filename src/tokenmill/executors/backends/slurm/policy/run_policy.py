@@ -11,6 +11,7 @@ from tokenmill import storage
 from tokenmill.errors import QueueFullError, SubmissionError
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.packing.nodes import node_size
+from tokenmill.executors.backends.slurm.packing.refusal import find_size_problem
 from tokenmill.executors.backends.slurm.placement.access import find_access_problems
 from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
 from tokenmill.executors.backends.slurm.placement.routing import find_route, group_by_route
@@ -68,6 +69,7 @@ class RunPolicy:
             with on_cluster(route), contextlib.suppress(SubmissionError):
                 facts = ClusterFacts()
                 problems += find_access_problems(group, self._site, facts)
+                problems += filter(None, [find_size_problem(job, self._site, facts) for job in group])
                 problems += find_problems(group, self._site, facts)
         return problems
 
