@@ -45,7 +45,6 @@ class _SharingExecutor(Protocol):
     site: Site
     code: LaunchCode
     limit_policy: RunPolicy
-    limit_policy: RunPolicy
 
     @property
     def fitted_site(self) -> Site: ...
@@ -206,8 +205,6 @@ class SlurmGroups:
         executor = self._executor
         first = request.launches[0]
         executor.limit_policy.keep_slot(script, first.asked)
-        executor.limit_policy.keep_slot(script, first.asked)
-        script = executor.limit_policy.shortener.shorten_shared(script, request.launches)
         for launch in request.launches:
             executor.code.record(launch)
             record_intent(
