@@ -60,6 +60,7 @@ from tokenmill.executors.secrets.declared import describe_webhooks, find_signed_
 from tokenmill.executors.secrets.streams import hide_in_streams
 from tokenmill.executors.sites.user_settings import with_user_secrets
 from tokenmill.operations import report as reports
+from tokenmill.operations.billing.text import print_bill
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.needs import estimate_seconds
 from tokenmill.operations.planning.planned_times import save_planned_seconds
@@ -384,7 +385,12 @@ def _show_results(
     value |= {"funnel": report["funnel"], "results": results_of(report)}
 
     def text() -> None:
-        print_views(views, has_reasons=not isinstance(error, JobError))  # the error has the reasons
+        # The error has the reasons, and the bill has the real price.
+        bill = report["bill"]
+        print_views(
+            views, has_reasons=not isinstance(error, JobError), has_prices=not (bill and bill["cost"])
+        )
+        print_bill(bill)
         print_results(report)
         print(f"\nreport: {page}")
         print_next(report, run_dir)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.executors.array import MIN_PAUSE_SECONDS
-from tokenmill.executors.sites.billing import Charge, Quote
+from tokenmill.executors.sites.billing import BilledHours, Quote
 from tokenmill.simulation.events import Events
 from tokenmill.simulation.scenario import Faults, Machines
 
@@ -150,7 +150,7 @@ class Cluster:
         self.wait_seconds = 0.0
         self.peak_jobs = 0
         self._allocations: set[SimulatedAllocation] = set()
-        self._charged = Charge()
+        self._charged = BilledHours()
         self._free = list(range(machines.slots - 1, -1, -1))
         self._nodes: dict[int, set[SimulatedTask]] = {}
         self._down: set[int] = set()
@@ -329,10 +329,10 @@ class Cluster:
             if slot // self.machines.slots_per_node not in self._down:
                 self._free.append(slot)
 
-    def _charge(self, allocation: SimulatedAllocation) -> Charge:
+    def _charge(self, allocation: SimulatedAllocation) -> BilledHours:
         return allocation.crew.shape.quote.charge(max(0.0, self.events.now - allocation.started_at))
 
-    def bill(self) -> Charge:
+    def bill(self) -> BilledHours:
         """Return the charge for all jobs up to now."""
         running = sorted(self._allocations, key=lambda each: each.started_at)
         return sum(map(self._charge, running), self._charged)

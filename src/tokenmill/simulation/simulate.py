@@ -18,7 +18,7 @@ from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import input_files
 from tokenmill.executors.plan import make_plan
 from tokenmill.executors.planning.forecast import JobSize
-from tokenmill.executors.sites.billing import Charge
+from tokenmill.executors.sites.billing import BilledHours
 from tokenmill.simulation.cluster import Cluster
 from tokenmill.simulation.events import Events
 from tokenmill.simulation.executor import SimulatedExecutor
@@ -117,7 +117,7 @@ class Outcome:
     """Every job that began."""
     seconds: float = 0.0
     """Seconds that the simulation itself took."""
-    billed: Charge = field(default_factory=Charge)
+    billed: BilledHours = field(default_factory=BilledHours)
     """Hours of all that was allocated, the idle cores of whole nodes included."""
     peak_jobs: int = 0
     """Most SLURM jobs that ran at a time."""

@@ -13,7 +13,7 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.forecast import Forecast, JobSize, granted_resources, num_tasks_of
 from tokenmill.executors.planning.groups import JobGroup
 from tokenmill.executors.quota.restore import jobs_to_do
-from tokenmill.executors.sites.billing import Charge, Quote
+from tokenmill.executors.sites.billing import BilledHours, Quote
 
 __all__ = ["JobPreview", "preview_recipe"]
 
@@ -51,7 +51,7 @@ class JobPreview:
     group: JobGroup | None = None
     """The jobs with which it shares an allocation; the first of them has the script and the request."""
     quotes: tuple[Quote, ...] = ()
-    """What the scripts are allocated at one time, with whole and spare nodes."""
+    """The allocations of the scripts at one time, with whole and spare nodes."""
 
     @property
     def shards_per_task(self) -> float | None:
@@ -97,7 +97,7 @@ def _with_quotes(preview: JobPreview, launch: Launch, executor: QuotesScripts) -
     if preview.group:  # its request is already that of the allocation
         return replace(preview, quotes=tuple(quotes))
     seconds = asked.segments * asked.time_seconds
-    charge = sum((quote.charge(quote.num_jobs * seconds) for quote in quotes), Charge())
+    charge = sum((quote.charge(quote.num_jobs * seconds) for quote in quotes), BilledHours())
     return replace(preview, quotes=tuple(quotes), core_hours=charge.core_hours, gpu_hours=charge.gpu_hours)
 
 

@@ -86,7 +86,7 @@ def weigh(tres: Mapping[str, float], weights: Mapping[str, float], priority_flag
 
 
 @dataclass(frozen=True, kw_only=True)
-class Charge:
+class BilledHours:
     """Hours for which resources are allocated, whether or not tasks use them."""
 
     core_hours: float = 0.0
@@ -94,8 +94,8 @@ class Charge:
     billing_hours: float = 0.0
     """Hours in the unit of the site's weights."""
 
-    def __add__(self, other: "Charge") -> "Charge":
-        return Charge(
+    def __add__(self, other: "BilledHours") -> "BilledHours":
+        return BilledHours(
             core_hours=self.core_hours + other.core_hours,
             gpu_hours=self.gpu_hours + other.gpu_hours,
             billing_hours=self.billing_hours + other.billing_hours,
@@ -104,7 +104,7 @@ class Charge:
 
 @dataclass(frozen=True, kw_only=True)
 class Quote:
-    """What one SLURM job, or one component of a heterogeneous job, is allocated, and how that is billed."""
+    """The allocation of one SLURM job, or of a component of a heterogeneous one, and its billing rules."""
 
     tres: Mapping[str, float] = field(default_factory=dict)
     """As ``AllocTRES`` of sacct, whose ``billing`` follows from the partition's weights."""
@@ -119,13 +119,13 @@ class Quote:
     has_gpu_accounting: bool = False
     """Whether sacct lists GPUs, which by default it does not."""
 
-    def charge(self, seconds: float) -> Charge:
+    def charge(self, seconds: float) -> BilledHours:
         """Return the charge for holding the resources of one job for so long."""
         units = self.tres.get("billing", 0.0)  # sacct leaves it out where it is zero
         if self.site_weights:
             units = weigh(self.tres, self.site_weights, self.priority_flags)
         hours = seconds / 3600
-        return Charge(
+        return BilledHours(
             core_hours=hours * self.tres.get("cpu", 0.0),
             gpu_hours=hours * self.tres.get(GPU, 0.0),
             billing_hours=hours * units * self.usage_factor,

@@ -9,13 +9,13 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.executors.sites.billing import GPU, STARTED_JSON, Charge, Quote, parse_tres
+from tokenmill.executors.sites.billing import GPU, STARTED_JSON, BilledHours, Quote, parse_tres
 from tokenmill.operations.billing.records import PAUSE_SECONDS, BilledSubmission, BillingRecords
 from tokenmill.operations.cost import Prices, UsageTracker, prices_of, total
 
 __all__: list[str] = []
 
-_Charges = list[tuple[str, Charge]]
+_Charges = list[tuple[str, BilledHours]]
 """Pairs of an account and a charge to it."""
 
 
@@ -69,8 +69,8 @@ def make_bill(
     }
 
 
-def _add(charges: _Charges, account: str | None = None) -> Charge:
-    return sum((charge for name, charge in charges if account in (None, name)), Charge())
+def _add(charges: _Charges, account: str | None = None) -> BilledHours:
+    return sum((charge for name, charge in charges if account in (None, name)), BilledHours())
 
 
 def _summarize(charges: _Charges, prices: Prices, trackers: Iterable[UsageTracker]) -> dict[str, Any]:

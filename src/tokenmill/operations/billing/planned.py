@@ -2,20 +2,20 @@
 
 from collections.abc import Mapping
 
-from tokenmill.executors.sites.billing import Charge
+from tokenmill.executors.sites.billing import BilledHours
 from tokenmill.operations.planning.critical_path import longest_chain_seconds
 from tokenmill.operations.planning.needs import JobNeeds
 
 __all__: list[str] = []
 
 
-def estimate_charges(needs: Mapping[str, JobNeeds]) -> dict[str, Charge]:
+def estimate_charges(needs: Mapping[str, JobNeeds]) -> dict[str, BilledHours]:
     """Return the charge to each account; empty if the executor allocates just what the tasks ask for."""
-    charges: dict[str, Charge] = {}
+    charges: dict[str, BilledHours] = {}
     for each in needs.values():
         for quote in each.preview.quotes:
             charge = quote.charge(quote.num_jobs * _estimate_held_seconds(each, needs))
-            charges[quote.account] = charges.get(quote.account, Charge()) + charge
+            charges[quote.account] = charges.get(quote.account, BilledHours()) + charge
     return charges
 
 

@@ -14,7 +14,7 @@ from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate, problem_text
 from tokenmill.executors.planning.groups import JobGroup, count_waits
-from tokenmill.executors.sites.billing import Charge
+from tokenmill.executors.sites.billing import BilledHours
 from tokenmill.html import units
 from tokenmill.native.ahead import needs_compiling
 from tokenmill.operations.billing.planned import estimate_charges
@@ -117,12 +117,12 @@ def _estimate_costs(
     needs: Mapping[str, JobNeeds], machine: Machine | None, executor: Executor
 ) -> dict[str, Any]:
     """Return the fields of the summary about hours and their price."""
-    asked = Charge(
+    asked = BilledHours(
         core_hours=sum(each.seconds * _count_cores(each, machine) for each in needs.values()) / 3600,
         gpu_hours=sum(each.seconds * each.num_gpus for each in needs.values()) / 3600,
     )
     charges = estimate_charges(needs)
-    held = sum(charges.values(), Charge()) if charges else asked
+    held = sum(charges.values(), BilledHours()) if charges else asked
     site = executor.site if isinstance(executor, HasSite) else None
     cost = held.core_hours * site.core_hour_cost + held.gpu_hours * site.gpu_hour_cost if site else 0.0
     return {

@@ -1,4 +1,4 @@
-"""What SLURM will allocate for a batch script, and bill for it.
+"""The resources that SLURM will allocate and bill for a batch script.
 
 The size is read from the script's ``#SBATCH`` lines, as SLURM reads it. So spare nodes, packed and shared
 allocations, and whatever the site's flags add are all counted in one way.
