@@ -1,0 +1,355 @@
+"""Sections of a site, clusters, access to partitions and the probe, against SLURM's answers as text."""
+
+import re
+import subprocess
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import yaml
+
+from tokenmill.doctor.submission import judge_trial, with_trial
+from tokenmill.errors import ConfigError, SubmissionError
+from tokenmill.executors.backends.slurm import client, shape
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.control.controller import check_kind, leave_gate
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.control.preview import preview_recipe
+from tokenmill.executors.graph import lay_out
+from tokenmill.executors.job import GangPart, Job, Recipe, Resources, Sharding
+from tokenmill.executors.launch import launches_of
+from tokenmill.executors.run_state import folders_of, recipe_status
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.waiting.episodes import WaitEpisode
+from tokenmill.operations.cancel import cancel
+from tokenmill.operations.site_probe import site_text
+from tokenmill.values import build, plain
+
+SECTIONS = """
+qos: normal
+flags: {mail-type: END, account: old}
+cpu_jobs: {partition: cpu, account: lab-cpu, setup: [echo cpu]}
+gpu_jobs: {partition: gpu, account: lab-gpu, qos: fast, constraint: h100, flags: {segment: "2"}}
+controllers: {partition: shared, constraint: login}
+sections: {big: {partition: shared, flags: {mail-type: ""}}}
+"""
+INVALID_ACCOUNT = "allocation failure: Invalid account or account/partition combination specified"
+
+
+def site_from(text):
+    return build(Site, {"name": "s", "share_allocations": "never", **yaml.safe_load(text)}, "s.yaml")
+
+
+def job(name="clean", after=(), **resources):
+    layout = "gang" if resources.get("tasks") else "array"
+    sharding = Sharding(mode="count", count=1)
+    own = Resources(**resources)
+    return Job(
+        name=name,
+        entry="entries.survey",
+        config={},
+        after=after,
+        layout=layout,
+        sharding=sharding,
+        resources=own,
+    )
+
+
+def recipe(*jobs):
+    return Recipe(name="r", inputs={}, jobs=jobs)
+
+
+def flags_in(script):
+    return dict(re.findall(r"^#SBATCH --([\w-]+)=?(.*)$", script, re.MULTILINE))
+
+
+class Centre:
+    """Clusters whose jobs stay queued; ``calls`` has the cluster and the words of every call."""
+
+    def __init__(self):
+        self.config = {"MaxArraySize": "1001", "AccountingStorageEnforce": "associations,qos"}
+        self.config |= {"SLURM_VERSION": "22.05.8", "EnforcePartLimits": "ALL"}
+        self.answers = {
+            "partition": "PartitionName=cpu Default=YES State=UP AllowAccounts=lab-cpu\n"
+            "PartitionName=gpu State=UP AllowAccounts=lab-gpu AllowQos=fast\n"
+            "PartitionName=shared State=UP DenyAccounts=lab-gpu MaxTime=02:00:00\n",
+            "assoc": "lab-cpu||normal|||\nlab-gpu||fast,normal|||\n",
+            "--format=%R|%c|%m|%G": "cpu|128|256000|(null)\ngpu|64|512000|gpu:4\n",
+            "--format=%R|%c|%m|%G|%D|%f": "cpu|128|256000|(null)|9|x\ngpu|64|512000|gpu:4|9|h100\n",
+        }
+        self.refusal = INVALID_ACCOUNT
+        self.calls = []
+        self.queue = []
+
+    def sbatch(self, arguments, env):
+        flags = flags_in(Path(arguments[-1]).read_text())
+        self.queue.append(flags | {"clusters": env.get("SLURM_CLUSTERS", flags.get("clusters", ""))})
+        return f"Submitted batch job {len(self.queue)}"
+
+    def run(self, words, **_):
+        options = dict(word[2:].split("=", 1) for word in words if re.match("--.*=", word))
+        cluster = options.get("clusters", "")
+        self.calls.append((cluster, words))
+        here = [each for each in self.queue if each["clusters"] == cluster]
+        here = [each for each in here if each["job-name"] in options.get("name", each["job-name"])]
+        answer = next((self.answers[word] for word in words if word in self.answers), "")
+        if words[0] == "sbatch":
+            return subprocess.CompletedProcess(words, bool(self.refusal), "", self.refusal)
+        if words[0] == "scancel":
+            self.queue = [each for each in self.queue if each not in here]
+        elif words[0] == "squeue":
+            form = options.get("format", "").replace("%T", "PENDING").replace("%r", "Priority")
+            answer = "".join(
+                re.sub(r"%\w", "0", form.replace("%j", each["job-name"])) + "\n" for each in here
+            )
+        elif "config" in words:
+            settings = self.config | {"ClusterName": cluster or "home"}
+            answer = "".join(f"{key} = {value}\n" for key, value in settings.items())
+        return subprocess.CompletedProcess(
+            words, 0, f"CLUSTER: {cluster}\n{answer}" if cluster else answer, ""
+        )
+
+
+@pytest.fixture
+def centre(monkeypatch):
+    centre = Centre()
+    monkeypatch.setattr(client, "subprocess", SimpleNamespace(run=centre.run, TimeoutExpired=TimeoutError))
+    monkeypatch.setattr(client, "_run_sbatch", centre.sbatch)
+    monkeypatch.setattr("tokenmill.executors.control.driver.prepare_code", lambda *_, **__: None)
+    return centre
+
+
+@pytest.fixture
+def script(centre, tmp_path):
+    def preview(site, **resources):
+        executor = SlurmExecutor(site_from(site), only_look=True)
+        return preview_recipe(recipe(job(**resources)), str(tmp_path / "run"), executor)[0].scripts[0]
+
+    return preview
+
+
+@pytest.fixture
+def detach(centre, tmp_path):
+    def start(site, *jobs):
+        executor = SlurmExecutor(site_from(site))
+        run = str(tmp_path / "run")
+        run_recipe(recipe(*jobs), run, executor, detach=True)
+        return SimpleNamespace(url=run, executor=executor, outlook=leave_gate(run, executor))
+
+    return start
+
+
+def test_each_kind_of_job_has_its_place(centre, detach):
+    detach(SECTIONS, job(), job("train", ("clean",), tasks=2, gpus=1), job("sort", ("train",), section="big"))
+    keys = ("partition", "account", "qos", "constraint", "segment", "mail-type")
+    assert [[each.get(key) for key in keys] for each in centre.queue] == [
+        ["cpu", "lab-cpu", "normal", None, None, "END"],
+        ["gpu", "lab-gpu", "fast", "h100", "2", "END"],
+        ["shared", "lab-cpu", "normal", None, None, None],
+        ["shared", "lab-cpu", "normal", "login", None, "END"],
+    ]
+
+
+def test_limits_are_those_of_the_section(centre):
+    executor = SlurmExecutor(site_from(SECTIONS))
+    assert executor.bounded(Resources()).max_time_seconds == 4 * 3600
+    assert executor.bounded(Resources(section="big")).max_time_seconds == executor.controller_seconds == 7200
+
+
+def test_parts_of_a_gang_have_their_own_accounts(script):
+    text = script(SECTIONS, tasks=2, parts=(GangPart(ranks=1), GangPart(ranks=1, gpus=1)))
+    assert [flags_in(part)["account"] for part in text.split("hetjob")] == ["lab-cpu", "lab-gpu"]
+    assert "echo cpu" not in text
+    assert "echo cpu" in script(SECTIONS)
+
+
+def test_flat_sites_stay_flat():
+    site = site_from(SECTIONS)
+    for resources in (Resources(), Resources(gpus=1), Resources(gpus=1, section="big")):
+        assert site.for_job(resources).for_job(resources) == site.for_job(resources)
+    assert site.for_controller().for_controller() == site.for_controller()
+    assert build(Site, plain(site), "copy") == site
+    assert site_from("constraint: h100").for_controller().constraint == ""
+
+
+def test_frozen_code_meets_no_new_keys_and_identities_stay(tmp_path):
+    assert list(plain(Site(name="s")))[-1] == "tracking"
+    assert "section" not in job().recorded()["resources"]
+    nodes = [lay_out(recipe(each), str(tmp_path))["clean"] for each in (job(), job(section="big"))]
+    assert nodes[0].folder.url == nodes[1].folder.url
+
+
+@pytest.mark.parametrize("resources", [{}, {"tasks": 2}])
+def test_srun_starts_the_container(script, resources):
+    site = "container: {runtime: srun, args: [--environment=/x.toml]}\ngpu_jobs: {container: null}"
+    text = script(site, **resources)
+    assert re.search(r"exec srun .* --environment=/x.toml python3 ", text)
+    assert flags_in(text)["signal"] == "USR1@90"
+    assert "--environment" not in script(site, gpus=1, **resources)
+
+
+@pytest.mark.parametrize(
+    ("resources", "num_nodes"),
+    [({}, 1), ({"tasks": 1, "gpus": 1}, 1), ({"tasks": 4, "gpus": 1}, 4), ({"tasks": 73}, 2)],
+)
+def test_whole_nodes_whose_gpus_slurm_does_not_know(centre, detach, resources, num_nodes):
+    centre.answers = {}
+    site = "whole_nodes: true\ncores_per_node: 72\ngpus_per_node: 1\n"
+    site += "flags: {gpus-per-task: '', mem: '', export: ''}"
+    detach(site, job(**resources))
+    assert [each["nodes"] for each in centre.queue] == [str(num_nodes), "1"]
+    assert not [name for each in centre.queue for name in each if re.match("gres|gpus|mem|export", name)]
+
+
+def test_assumed_gpus_are_reported(centre, script, monkeypatch):
+    centre.answers = {}
+    warnings = []
+    monkeypatch.setattr(shape, "warn_once", warnings.append)
+    monkeypatch.setattr(shape, "shutil", SimpleNamespace(which=lambda name: name))
+    assert flags_in(script("gpus_per_node: 2", tasks=8, gpus=1))["nodes"] == "4"
+    assert not warnings
+    script("{}", tasks=8, gpus=1)
+    assert "write gpus_per_node" in warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("gpu_jobs: {acount: a}", "did you mean 'account'"),
+        ("flags: {clusters: other}", "`cluster: other`"),
+        ("sections: {a: {flags: {cluster: other}}}", "sections.a: flags"),
+        ("cpu_jobs: {flags: {job: x}}", "find them again"),
+        ("flags: {wait: true}", "would not return"),
+        ("cluster: a,b", "name one cluster"),
+        ("gpu_jobs: {cluster: b}", "at the top as well"),
+        ("gpu_jobs: {gpus_per_node: -1}", "0 or more"),
+        ("controllers: {srun_args: [-l]}", "controllers.srun_args"),
+        ("container: {runtime: srun}", "--environment"),
+        ("container: {runtime: srun, args: [-x], mounts: [/a]}", "passes on only args"),
+    ],
+)
+def test_bad_sites(text, message):
+    with pytest.raises(ConfigError, match=message):
+        site_from(text)
+
+
+def check(site, **resources):
+    return SlurmExecutor(site_from(site)).limit_policy.admit([job(**resources)])
+
+
+@pytest.mark.parametrize(
+    ("site", "resources", "message"),
+    [
+        (
+            "{account: lab-cpu, gpu_partition: gpu}",
+            {"gpus": 1},
+            'gpu_jobs .*account: "lab-gpu" and qos: "fast"',
+        ),
+        ("{account: lab-gpu, gpu_partition: gpu}", {"gpus": 1}, "QOS normal may not use partition gpu"),
+        ("{account: lab-cpu, qos: fast}", {}, "may not use QOS fast"),
+        ("{account: other, partition: shared}", {}, "no association"),
+        ("controllers: {account: lab-gpu}", {}, "under controllers"),
+        (SECTIONS, {"gpus": 1, "section": "big"}, "DenyAccounts=lab-gpu"),
+        (SECTIONS, {"section": "bigg"}, "did you mean 'big'"),
+    ],
+)
+def test_places_that_a_job_may_not_use(centre, site, resources, message):
+    with pytest.raises((ConfigError, SubmissionError), match=message):
+        check(site, **resources)
+
+
+def test_sbatch_has_the_last_word_unless_it_checks_nothing(centre):
+    site = "{account: lab-gpu, partition: cpu}"
+    centre.refusal = ""
+    check(site)
+    centre.config["EnforcePartLimits"] = "NO"
+    with pytest.raises(SubmissionError, match="AllowAccounts=lab-cpu"):
+        check(site)
+    centre.config["SLURM_VERSION"] = "26.05.5"  # a hidden account above it may be allowed
+    check(site)
+    centre.config |= {"SLURM_VERSION": "22.05.8", "JobSubmitPlugins": "lua"}
+    check(site)
+
+
+def test_the_probe_writes_sections_that_pass_the_checks(centre):
+    centre.answers["partition"] = centre.answers["partition"].replace("YES", "YES OverSubscribe=EXCLUSIVE")
+    text = site_text(ClusterFacts())
+    site = site_from(text)
+    assert (site.cpu_jobs.account, site.cpu_jobs.cores_per_node, site.cpu_jobs.whole_nodes) == (
+        "lab-cpu",
+        128,
+        True,
+    )
+    assert (site.gpu_jobs.account, site.gpu_jobs.qos, site.gpu_jobs.gpus_per_node) == ("lab-gpu", "fast", 4)
+    assert site.for_controller().partition == "shared"
+    check(text)
+    check(text, gpus=1)
+
+
+def test_the_probe_says_what_is_hidden(centre):
+    centre.answers = {}
+    centre.config["PrivateData"] = "nodes,partitions,users"
+    gaps = re.findall(r"NOT SEEN: (\w+) .*PrivateData", site_text(ClusterFacts()))
+    assert gaps == ["scontrol", "sinfo", "sacctmgr"]
+
+
+@pytest.mark.parametrize("more", ["", "whole_nodes: true\nshare_allocations: always"])
+def test_every_call_names_the_cluster(centre, detach, monkeypatch, more):
+    monkeypatch.setenv("SLURM_CLUSTERS", "third")
+    jobs = (job(), job("count", ("clean",)), job("train", ("count",), tasks=2, gpus=1))
+    run = detach(f"{SECTIONS}cluster: other\n{more}", *jobs)
+    assert {each["clusters"] for each in centre.queue} == {"other"}
+    [launch] = launches_of(folders_of(run.url)["clean"])
+    executor = run.executor
+    executor.check_requests(jobs)
+    executor.limit_policy.admit(jobs)
+    preview_recipe(recipe(*jobs), f"{run.url}-2", executor)
+    for ask in (executor.ends, executor.tasks_left, executor.failed_hosts, executor.obstacle):
+        ask(launch)
+    executor.avoid([launch], ["n1"], [])
+    assert executor.pending([launch])
+    with executor.standby(run.url, "job", "7"):
+        assert {each.activity for each in recipe_status(run.url)} == {"queued"}
+    executor.cancel([launch])
+    cancel(run.url, executor=SlurmExecutor(Site(name="edited")))
+    assert not centre.queue
+    assert not [words for cluster, words in centre.calls if cluster != "other" and words[0] != "sacctmgr"]
+
+
+def test_nothing_depends_on_a_job_of_another_cluster(centre, detach):
+    detach("{cluster: a, gpu_jobs: {cluster: b}}", job("train", tasks=2, gpus=1), job("score", ("train",)))
+    train, gate = centre.queue
+    assert (train["clusters"], gate["clusters"], gate["begin"]) == ("b", "a", "now+600")
+    assert "dependency" not in gate
+
+
+def test_nodes_that_cannot_submit_get_no_controllers(centre, detach):
+    run = detach("nodes_can_submit: false", job())
+    assert len(centre.queue) == 1
+    assert "will NOT continue" in run.outlook
+    assert f"tokenmill drive {run.url}" in run.outlook
+    for kind in ("job", "gate"):
+        with pytest.raises(ConfigError, match="nodes_can_submit"):
+            check_kind(kind, run.executor)
+
+
+def test_status_shows_the_refusal_that_a_gate_has_met(centre, detach):
+    run = detach("{}", job())
+    WaitEpisode(run.url, "clean").tolerates(SubmissionError("refused", got="not on compute nodes"))
+    for _ in ("with the gate in the queue", "without"):
+        del centre.queue[0]
+        assert "not on compute nodes" in recipe_status(run.url)[0].message
+
+
+@pytest.mark.parametrize("code", [0, 3])
+def test_the_doctor_tries_sbatch(tmp_path, monkeypatch, code):
+    (tmp_path / "sbatch").write_text(f'#!/bin/sh\necho "$@"\nexit {code}\n')
+    (tmp_path / "sbatch").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    path = str(tmp_path / "the trial")
+    [line] = with_trial(Site(name="s"), site_from(SECTIONS), path).setup
+    subprocess.run(["bash", "-ec", line], check=True)
+    texts = [each.text for each in judge_trial(path)]
+    assert len(texts) == bool(code)
+    assert all(re.search("--test-only .*--partition=shared .*exit code 3", text) for text in texts)
