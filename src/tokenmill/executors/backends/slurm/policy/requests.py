@@ -34,6 +34,8 @@ class TresRequest:
     minutes: float
     num_jobs: int
     """Tasks of its array."""
+    max_nodes: float
+    """Nodes over which SLURM may spread it."""
     places: Mapping[str, UserLimits]
     """The limits in each partition in which it may start."""
     is_certain: bool
@@ -49,7 +51,7 @@ class TresRequest:
         if not amount:
             return 0.0
         if limit.kind == "node":
-            return math.ceil(amount / self.tres["node"])
+            return math.ceil(amount / self.max_nodes)
         if limit.kind not in ("job_minutes", "budget"):
             return amount
         factor = 1.0 if limit.tres == JOBS else min(place.usage_factor for place in self.places.values())
@@ -84,6 +86,7 @@ def read_requests(
         request = TresRequest(
             tres={**quote.tres, JOBS: 1},
             minutes=math.ceil(seconds / 60) if seconds < math.inf else 1,
+            max_nodes=quote.tres["node"] if "nodes" in flags else int(flags.get("ntasks", 1)),
             num_jobs=quote.num_jobs,
             places={name: cluster.user_limits(name, flags["account"], flags["qos"]) for name in names},
             is_certain=not (may_be_moved or flags["reservation"]),
