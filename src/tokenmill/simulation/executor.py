@@ -48,6 +48,10 @@ class SimulatedExecutor:
             return self.num_tasks(resources.tasks_for(num_shards))
         return self._rules.count_tasks(resources, num_shards)
 
+    def bound_workers(self, resources: Resources) -> Resources:
+        """Return the resources as they are, since a scenario limits no request."""
+        return resources
+
     def num_tasks(self, wanted: int) -> int:
         """At most the cluster's limit."""
         return min(wanted, self.cluster.machines.max_tasks)
