@@ -278,6 +278,8 @@ class Notifier:
 
     def _divert_event(self, record: logging.LogRecord) -> bool:
         """Turn a log record with the attribute ``event`` into an alert; return True for all others."""
+        if getattr(record, "has_alert", False):  # the relay prints its recorded event
+            return False
         event = getattr(record, "event", None)
         if isinstance(event, Event):
             self.alert(event)

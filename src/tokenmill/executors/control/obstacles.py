@@ -22,6 +22,8 @@ _OBSTACLE_POLLS = 3
 """Polls in a row that must show the same obstacle: SLURM revises its reasons."""
 _FULL_QUEUE_POLLS = 4
 """Polls between two tries at a full queue."""
+_HAS_ALERT = {"has_alert": True}
+"""Marks a warning that a driver leaves out if it prints alerts."""
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -72,12 +74,19 @@ class ObstacleWatch:
         name, asked = launch.folder.job.name, launch.asked
         has_changed = launch.token in self._eligible and obstacle.reason.startswith("Partition")
         if obstacle.action == "wait" or has_changed:
-            _log.warning("job %s waits, perhaps until you or an administrator act: %s", name, obstacle.reason)
+            _log.warning(
+                "job %s waits, perhaps until you or an administrator act: %s",
+                name,
+                obstacle.reason,
+                extra=_HAS_ALERT,
+            )
             _episode(launch).note_obstacle(obstacle.reason)
             return
         self._executor.cancel([launch])
         if obstacle.action == "relaunch":
-            _log.warning("job %s is held (%s), and is submitted again", name, obstacle.reason)
+            _log.warning(
+                "job %s is held (%s), and is submitted again", name, obstacle.reason, extra=_HAS_ALERT
+            )
             _episode(launch).note_obstacle(obstacle.reason)
             return
         error = SubmissionError(
@@ -114,7 +123,12 @@ class ObstacleWatch:
             return False
         self._num_refusals[name] += 1
         if self._num_refusals[name] == 1:
-            _log.warning("job %s is refused for now, and is tried again: %s", name, error.got or error.what)
+            _log.warning(
+                "job %s is refused for now, and is tried again: %s",
+                name,
+                error.got or error.what,
+                extra=_HAS_ALERT,
+            )
         progress.not_before = self._clock() + refusal_pause_seconds(self._num_refusals[name], poll_seconds)
         return True
 
