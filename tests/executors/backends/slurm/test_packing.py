@@ -10,7 +10,7 @@ from entries import lab_site
 
 from tokenmill import storage
 from tokenmill.errors import SubmissionError
-from tokenmill.executors.backends.slurm import client, executor, limits, queries
+from tokenmill.executors.backends.slurm import client, executor, limits, queries, queue_view
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.packing import nodes
 from tokenmill.executors.backends.slurm.packing.arithmetic import (
@@ -38,14 +38,15 @@ TOKEN = "0123abcd"
 
 
 @pytest.fixture
-def answers(monkeypatch):
+def answers(monkeypatch, tmp_path):
     """SLURM's answers by a word of the command: 40 shared nodes with 16 cores and 4 GPUs."""
     texts = {
         "config": "MaxArraySize = 2\n",
         "partition": "PartitionName=cpu Default=YES ",
         "sinfo": "cpu|16|64000|gpu:4|40|(null)",
     }
-    for module in (client, limits, nodes, queries):
+    monkeypatch.setenv("PATH", str(tmp_path))  # a query without an answer here must not reach a cluster
+    for module in (client, limits, nodes, queries, queue_view):
         monkeypatch.setattr(module, "run_client", lambda words, **_: "".join(texts.get(w, "") for w in words))
     monkeypatch.setattr(executor, "submit", lambda *_, **__: "7")
     return texts
