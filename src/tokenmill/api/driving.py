@@ -146,10 +146,7 @@ def start_run(
     if run.file or run.is_recorded:  # evaluate has no file, and names the weights itself
         print_commits(loaded, run_dir, output)
     if manner.dry_run:
-        if not run.is_recorded:
-            check_targets(run_dir, telling, executor, worker.redactor() | recipe_redactor(loaded))
-        show_plan(output, loaded, run_dir, executor, manner.hardware)
-        preview_controller(loaded, run_dir, executor, manner.controller)
+        _show_dry_run(replace(run, recipe=loaded), manner, executor, telling, output)
         return
     confirm_run(run_dir)
     if not run.is_recorded:
@@ -157,8 +154,7 @@ def start_run(
         _print_outlook(loaded, estimates, output)
         _warn_of_requests(loaded, run_dir, executor)
     detach = manner.detach or manner.controller != "process"
-    for line in admit_run(loaded, run_dir, executor, manner.controller, detach=detach):
-        print(f"warning: {line}", file=sys.stderr)
+    _admit(loaded, run_dir, executor, manner.controller, detach=detach)
     loaded = prepare_run(loaded, run_dir, executor, is_recorded=run.is_recorded)
     if detach:
         _warn_of_notifications(telling, manner, executor)
@@ -181,6 +177,20 @@ def start_run(
         raise
     if detach:
         leave_run(run_dir, manner.controller, executor)
+
+
+def _show_dry_run(
+    run: RecipeRun, manner: RunMode, executor: Executor, telling: NotifyOptions, output: Output
+) -> None:
+    if not run.is_recorded:
+        check_targets(run.run_dir, telling, executor, worker.redactor() | recipe_redactor(run.recipe))
+    show_plan(output, run.recipe, run.run_dir, executor, manner.hardware)
+    preview_controller(run.recipe, run.run_dir, executor, manner.controller)
+
+
+def _admit(recipe: Recipe, run_dir: str, executor: Executor, controller: str, *, detach: bool) -> None:
+    for line in admit_run(recipe, run_dir, executor, controller, detach=detach):
+        print(f"warning: {line}", file=sys.stderr)
 
 
 def _warn_of_requests(recipe: Recipe, run_dir: str, executor: Executor) -> None:

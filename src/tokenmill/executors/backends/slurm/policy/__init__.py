@@ -1,3 +1,3 @@
-"""What a cluster's policy allows a user, and how jobs and controllers stay within it."""
+"""The limits of a user on a cluster, and the rules that keep jobs and controllers within them."""
 
 __all__: list[str] = []

@@ -1,4 +1,4 @@
-"""What a job or a controller asks for, in the terms of SLURM's limits."""
+"""The request of a job or a controller, in the terms of SLURM's limits."""
 
 import math
 import re

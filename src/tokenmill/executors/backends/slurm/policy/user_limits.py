@@ -60,25 +60,25 @@ class PolicyLimit:
     """One limit on one resource."""
 
     kind: str
-    """What it bounds: one ``job``, one ``node`` of a job, a job's ``minimum``, a job's resources times its
+    """Its scope: one ``job``, one ``node`` of a job, a job's ``minimum``, a job's resources times its
     minutes (``job_minutes``), all ``running`` or all ``submitted`` jobs, or the ``budget`` of minutes."""
     setting: str
     """SLURM's name, such as MaxTRESPerUser."""
     source: str
-    """Who sets it and counts the usage, such as "QOS normal"."""
+    """The QOS, association or partition that sets it, such as "QOS normal"."""
     tres: str
     value: float
     used: float = 0.0
 
     @property
     def left(self) -> float:
-        """What is not used yet."""
+        """The amount that is not used yet."""
         return max(0.0, self.value - self.used)
 
 
 @dataclass(frozen=True, kw_only=True)
 class UserLimits:
-    """What this user may do with one partition, account and QOS; what SLURM does not show is unlimited."""
+    """Limits of this user with one partition, account and QOS; what SLURM does not show is unlimited."""
 
     limits: tuple[PolicyLimit, ...] = ()
     sources: frozenset[str] = frozenset()
