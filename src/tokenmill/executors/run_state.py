@@ -387,9 +387,12 @@ def read_progress(folder: JobFolder, leased: set[int]) -> Mapping[str, Any]:
 
 def _submission_message(folder: JobFolder, launch: str) -> str:
     """State of the newest submission of a job that has no running task."""
-    if tail := folder.output_tail(launch):
+    is_shared = folder.intent(launch).get("allocation") == launch
+    if not is_shared and (tail := folder.output_tail(launch)):
         return f"no task works on it now; the last output of its tasks: {tail}"
     names = storage.list_names(folder.at("submissions", launch))
     receipts = [name for name in names if name.startswith("receipt")]
     ids = [storage.read_json(folder.at("submissions", launch, name))["job_id"] for name in receipts]
+    if is_shared and ids:
+        return f"waits for its turn in SLURM job {ids[0]}"
     return f"submitted to SLURM as {', '.join(ids)}; no task has begun" if ids else ""

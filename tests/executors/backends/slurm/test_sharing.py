@@ -108,6 +108,15 @@ def test_a_shared_allocation_fits_before_a_maintenance(tmp_path, monkeypatch):
     assert "--time=180\n#SBATCH --time-min=60\n" in previews[0].scripts[0]
 
 
+def test_steps_do_not_inherit_the_gpus_per_task_of_the_job(monkeypatch):
+    answers = iter(["7|RUNNING|9:00|n[1-2]|x", "  Nodes=n[1-2] CPU_IDs=0-3 Mem=9775 GRES=gpu:4(IDX:0-3)"])
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(held, "run_client", lambda *_, **__: next(answers))
+    allocation = held.HeldAllocation(SITE)
+    assert allocation.gres_flags(["n1", "n2"], has_gpus=True) == ["--gres=gpu:4"]
+    assert allocation.gres_flags(["n1"], has_gpus=False) == ["--gres=none"]
+
+
 def test_outside_an_allocation_only_tasks_are_refused(monkeypatch):
     monkeypatch.delenv("SLURM_JOB_ID", raising=False)
     with pytest.raises(ConfigError, match=r"(?s)not in an allocation.*salloc --nodes"):
@@ -116,8 +125,8 @@ def test_outside_an_allocation_only_tasks_are_refused(monkeypatch):
 
 
 def test_a_chain_runs_without_a_driver_and_outlasts_killed_workers(cluster, tmp_path):
-    second = make_job(tmp_path, "b", "a", count=2, awaits=["b-0", "b-1"])  # it needs the whole node
-    recipe = make_recipe(make_job(tmp_path, "a", fault="dies_once"), second)
+    second = make_job(tmp_path, "b", "z", count=2, awaits=["b-0", "b-1"])  # it needs the whole node
+    recipe = make_recipe(make_job(tmp_path, "z", fault="dies_once"), second)  # not in alphabetical order
     run(tmp_path, recipe, replace(SITE, nodes_can_submit=False), detach=True)
     wait_for((tmp_path / "run/latest/b").exists)
     receipts = {
@@ -196,6 +205,14 @@ def test_a_trainer_and_its_samplers_start_together(cluster, tmp_path):
     trainer = make_job(tmp_path, "t", ranks=2, awaits=["s-0", "s-1"])
     assert run(tmp_path, make_recipe(sampler, trainer)) == ["complete"] * 2
     assert len(set(read_marks(tmp_path, "?-?", "job"))) == 1
+
+
+@pytest.mark.slow
+def test_samplers_do_not_hold_the_allocation_of_a_failed_trainer(fake_slurm, tmp_path):
+    sampler = make_job(tmp_path, "s", trainer="t", awaits=["never"])
+    run(tmp_path, make_recipe(sampler, make_job(tmp_path, "t", ranks=1, fault="fails")), detach=True)
+    wait_for((tmp_path / "t-0").exists)
+    wait_for_end(read_marks(tmp_path, "t-0", "job")[0])
 
 
 @pytest.fixture

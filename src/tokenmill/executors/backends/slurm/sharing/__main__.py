@@ -19,6 +19,7 @@ from tokenmill.executors.control.polling import poll_until_done
 from tokenmill.executors.graph import Node
 from tokenmill.executors.launch import STOPPED_MARK, Launch, record_intent
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.planning.groups import find_trainer
 from tokenmill.executors.sites.site import Site
 from tokenmill.values import build
 
@@ -51,18 +52,24 @@ def drive_group(url: str) -> int:
         _log.warning("the jobs before this group have left the queue with work to do")
         return worker.EXIT_STOPPED
     nodes = {}
-    for name, row in record["jobs"].items():
+    for row in record["jobs"]:
         folder = JobFolder(row["folder"])
         folder.reset_idle_launches()
         identity = folder.record["identity"]
         parents = tuple(row["parents"])
-        nodes[name] = Node(
+        nodes[folder.job.name] = Node(
             job=folder.job, identity=identity, folder=folder, sources=folder.sources, parents=parents
         )
     executor = _GroupExecutor(record)
     driver = Driver(nodes, executor)
+    has_samplers = any(find_trainer(node.job) for node in nodes.values())
+
+    def is_blocked() -> bool:  # a trainer and its samplers would hold the nodes while one waits for the other
+        return has_samplers and bool(driver.failures())
+
     try:
-        poll_until_done(driver, folder.run_url, lambda statuses: None, None)
+        poll_until_done(driver, folder.run_url, lambda statuses: None, is_blocked)
+        driver.cancel()
     except KeyboardInterrupt:
         return worker.EXIT_STOPPED
     except JobError:

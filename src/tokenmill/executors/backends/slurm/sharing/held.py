@@ -3,6 +3,7 @@
 import math
 import re
 import time
+from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.environment import variable
@@ -66,9 +67,12 @@ class HeldAllocation:
         self._end = math.inf
         names = self._query(None)
         if size is None:
-            sizes = parse_nodes(run_client(["scontrol", "--details", "show", "job", self.job_id]), site)
+            details = run_client(["scontrol", "--details", "show", "job", self.job_id])
+            sizes = parse_nodes(details, site)
+            self._has_gres = any(count_gpus(gres) for *_, gres in _NODE_LINE.findall(details))
         else:
             sizes = dict.fromkeys(names, size)
+            self._has_gres = bool(variable("SLURM_JOB_GPUS"))
         self.nodes = {name: sizes[name] for name in names if name in sizes}
         if not self.nodes:
             raise _no_allocation(f"SLURM shows no nodes of job {self.job_id}")
@@ -83,6 +87,18 @@ class HeldAllocation:
     def is_ending(self) -> bool:
         """Whether tasks should save and stop."""
         return self.seconds_left <= self.notice_seconds or not self.nodes
+
+    def gres_flags(self, nodes: Sequence[str], *, has_gpus: bool) -> list[str]:
+        """Return the flags with which a step sees all of the job's GPUs on its nodes, or none.
+
+        Without any, it inherits the job's ``--gpus-per-task``, which was meant for other tasks.
+        """
+        if not self._has_gres:
+            return []
+        if not has_gpus:
+            return ["--gres=none"]
+        counts = [self.nodes[node].gpus for node in nodes]
+        return [f"--gres=gpu:{counts[0]}" if len(set(counts)) == 1 else f"--gpus={sum(counts)}"]
 
     def refresh(self) -> None:
         """Drop the nodes that have failed, and follow a time limit that was changed."""

@@ -94,10 +94,10 @@ class GroupRequest:
         site["sections"] = {each.asked.section: {} for each in self.launches if each.asked.section}
         return {
             "token": self.launches[0].token,
-            "jobs": {
-                name: {"folder": node.folder.url, "parents": [each for each in node.parents if each in nodes]}
-                for name, node in nodes.items()
-            },
+            "jobs": [  # a list keeps the order of the graph, which the driver needs
+                {"folder": node.folder.url, "parents": [each for each in node.parents if each in nodes]}
+                for node in nodes.values()
+            ],
             "awaited": [
                 jobs[name].node.folder.url for name in sorted(parents - nodes.keys()) if name in jobs
             ],

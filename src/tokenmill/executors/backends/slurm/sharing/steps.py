@@ -79,6 +79,7 @@ class LaunchSteps:
         words += [f"--job-name={_name_step(self._launch.token)}", f"--nodes={len(shares)}"]
         words += [f"--nodelist={','.join(share.node for share in shares)}"]
         words += [f"--ntasks={per_node * len(shares)}", f"--ntasks-per-node={per_node}", *flags]
+        words += self._held.gres_flags([share.node for share in shares], has_gpus=has_gpus)
         lines = ["#!/bin/bash", *setup_lines(site), *code_lines(active_snapshot())]
         if site.container:
             names = passed_variables(site)

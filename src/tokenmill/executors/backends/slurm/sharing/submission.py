@@ -36,7 +36,7 @@ __all__: list[str] = []
 
 _DRIVER_BYTES = 250_000_000
 _MAX_IDLE_ALLOCATIONS = 2
-"""Allocations in a row that ran no task, after which their jobs are submitted one by one."""
+"""Allocations in a row in which a job did not begin, after which their jobs are submitted one by one."""
 
 
 class _SharingExecutor(Protocol):
@@ -240,6 +240,11 @@ def _size_node(group: JobGroup, launches: Sequence[Launch], node: NodeSize) -> N
     )
 
 
+def _has_worked(folder: JobFolder, allocation: str) -> bool:
+    tokens = [each.token for each in launches_of(folder) if each.allocation == allocation]
+    return folder.manifest() is not None or any(map(folder.attempt_files.has_begun, tokens))
+
+
 def _find_idle_allocation(folder: JobFolder) -> str:
     """Return the folder of a job's last allocation if sharing keeps failing, as on hosts without Python."""
     started = [each for each in launches_of(folder) if storage.exists(storage.join(each.url, START_NOTE))]
@@ -248,13 +253,8 @@ def _find_idle_allocation(folder: JobFolder) -> str:
     for placeholder in started[-_MAX_IDLE_ALLOCATIONS:]:
         url = storage.join(folder.run_url, "allocations", placeholder.token)
         record = storage.read_json(storage.join(url, "allocation.json"))
-        launches = [each for row in record["jobs"].values() for each in launches_of(JobFolder(row["folder"]))]
-        steps = [
-            each for each in launches if each.allocation == placeholder.token and not each.is_placeholder
-        ]
-        has_worked = any(
-            each.folder.manifest() or each.folder.attempt_files.has_begun(each.token) for each in steps
-        )
-        if has_worked or record["awaited"]:
+        first, *others = (JobFolder(row["folder"]) for row in record["jobs"])
+        due = [first, *(other for other in others if find_trainer(other.job))]  # these wait for no turn
+        if record["awaited"] or all(_has_worked(each, placeholder.token) for each in due):
             return ""
     return url
