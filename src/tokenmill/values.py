@@ -59,7 +59,7 @@ __all__ = [
 T = TypeVar("T")
 Path = tuple[str, ...]
 _ADDED = "tokenmill.added"
-"""Marks the fields that ``plain`` leaves out while they have their default."""
+"""Key of the default at which ``plain`` leaves a field out."""
 _WAS = "tokenmill.was"
 """Key of the default that a field had in earlier releases."""
 _WAS_ADDED = "tokenmill.was_added"
@@ -453,12 +453,12 @@ def added(default: T) -> T:
     ``plain`` leaves the field out while it has this value, so that the identity of a job, and with it the
     folder of its results, is the one that earlier releases gave it.
     """
-    return field(default=default, metadata={_ADDED: True})
+    return field(default=default, metadata={_ADDED: default})
 
 
 def added_mapping() -> Any:
     """Declare an ``added`` field whose default is an empty mapping."""
-    return field(default_factory=dict, metadata={_ADDED: True})
+    return field(default_factory=dict, metadata={_ADDED: {}})
 
 
 def changed(default: T, *, was: T, is_added: bool = False) -> T:
@@ -491,8 +491,7 @@ def _recorded_fields(value: Any, former_defaults: bool) -> Iterator[tuple[str, A
     for item in dataclasses.fields(value):
         inner = getattr(value, item.name)
         marks = item.metadata
-        default = {} if item.default_factory is dict else item.default
-        is_left_out = not item.init or (_ADDED in marks and inner == default)
+        is_left_out = not item.init or (_ADDED in marks and inner == marks[_ADDED])
         if former_defaults and _WAS in marks:
             inner = marks[_WAS] if inner == item.default else inner
             is_left_out = marks[_WAS_ADDED] and inner == marks[_WAS]

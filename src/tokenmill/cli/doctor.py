@@ -24,12 +24,13 @@ from tokenmill.doctor.evidence import Evidence, read_evidence
 from tokenmill.doctor.gang_size import GangSize, gang_size
 from tokenmill.doctor.hardware import hardware_text
 from tokenmill.doctor.page import doctor_page
-from tokenmill.doctor.submission import judge_trial, with_trial
+from tokenmill.doctor.submission import judge_trial
 from tokenmill.doctor.tables import kernel_table, main_tables
 from tokenmill.errors import JobError, SubmissionError
 from tokenmill.executors.backends.capabilities import HasSite
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.backends.slurm.placement.access import with_trial
 from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.trust import confirm_run

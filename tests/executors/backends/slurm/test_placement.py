@@ -8,11 +8,12 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
-from tokenmill.doctor.submission import judge_trial, with_trial
+from tokenmill.doctor.submission import judge_trial
 from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors.backends.slurm import client, shape
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.backends.slurm.placement.access import with_trial
 from tokenmill.executors.control.controller import check_kind, leave_gate
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.preview import preview_recipe

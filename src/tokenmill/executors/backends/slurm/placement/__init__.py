@@ -1,4 +1,4 @@
-"""Where a site's sections put jobs, and whether they may run there.
+"""The clusters of a site's sections, and the access to their partitions.
 
 clusters   the cluster that SLURM's client programs talk to
 routing    the cluster of a job, a launch or a controller

@@ -5,11 +5,13 @@ so a fault that the settings suggest is put to ``sbatch --test-only`` before it 
 """
 
 import re
+import shlex
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from tokenmill.environment import variable
-from tokenmill.executors.backends.slurm.client import find_refusal
+from tokenmill.executors.backends.slurm.client import COMMAND_SECONDS, find_refusal, trial_command
 from tokenmill.executors.backends.slurm.limits import ClusterFacts, Fields
 from tokenmill.executors.backends.slurm.placement.clusters import current_cluster
 from tokenmill.executors.backends.slurm.policy.checks import LimitProblem
@@ -111,6 +113,17 @@ def find_access_problems(jobs: Sequence[Job], site: Site, cluster: ClusterFacts)
 def trial_flags(site: Site, gpus: int = 0) -> Flags:
     """Return the flags of a small job in a flat site's place, for ``sbatch --test-only``."""
     return part_flags({"nodes": "1", "time": "5"}, GangPart(ranks=1, gpus=gpus, memory_bytes=10**9), site)
+
+
+def with_trial(gang_site: Site, site: Site, path: str) -> Site:
+    """Return the doctor's flat site, whose trial leaves sbatch's output at ``path`` if it is refused."""
+    if not site.nodes_can_submit:
+        return gang_site
+    command = shlex.join(
+        ["timeout", f"{COMMAND_SECONDS:g}", *trial_command(trial_flags(site.for_controller()))]
+    )
+    line = f'answer=$({command} 2>&1) || echo "$answer (exit code $?)" >{shlex.quote(path)}'
+    return replace(gang_site, setup=(*gang_site.setup, line))
 
 
 def _check_place(gpus: int, site: Site, cluster: ClusterFacts, subject: str, key: str) -> LimitProblem | None:
