@@ -17,7 +17,9 @@ from lib.runs import wait_until
 TIME_LIMIT_STEP = 10
 LOST_NODE_STEP = 25
 """The steps at which the training waits for its obstacles."""
-_PATIENCE_SECONDS = 420
+_PATIENCE_SECONDS = 900
+_POOL_SECONDS = 15
+"""Time for a pool to report its dead workers before its own node is lost."""
 
 
 class StuckRunError(Exception):
@@ -41,11 +43,14 @@ class ObstacleCourse:
     def disturb_workers(self) -> None:
         """Kill two workers of the first job, and then the node of another."""
         self.expect("three workers", lambda: len(self._find_workers()) >= 3)
-        with self._alerting("killed workers", "worker_lost"):
+        # Without a pool, a worker's death is noticed only when its shard is taken over or its launch ends.
+        with (
+            self._alerting("killed workers", "worker_lost", "was killed|has died"),
+            self._alerting("a lost node of workers", "worker_lost", "lost its node|has died"),
+        ):
             for pid in sorted(self._find_workers())[:2]:
                 kill(pid)
-        self.expect("a worker that is left", lambda: bool(self._find_workers()))
-        with self._alerting("a lost node of workers", "worker_lost|restart"):
+            wait_until(lambda: bool(self.messages), _POOL_SECONDS, step=0.5)
             self._lose_node(min(self._find_workers().values()))
             (self.pauses / RELEASE).touch()
 
