@@ -26,7 +26,7 @@ _START_SECONDS = 20
 
 @dataclass(frozen=True, kw_only=True)
 class JobDemand:
-    """What a job needs of an allocation."""
+    """The size of a job, as far as its allocation depends on it."""
 
     name: str
     parents: tuple[str, ...] = ()

@@ -46,7 +46,7 @@ class GroupRequest:
     """The flat site of the first job."""
     num_nodes: int
     node: NodeSize
-    """What it asks for on each node."""
+    """The request for each node."""
     time_seconds: int
 
     @property

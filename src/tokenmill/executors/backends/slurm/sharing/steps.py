@@ -1,4 +1,4 @@
-"""The steps of one launch: an ``srun`` for each set of nodes on which its tasks lie alike.
+"""The steps of one launch: an ``srun`` for each set of nodes with equally many of its tasks.
 
 Steps overlap, and ``room`` divides the nodes instead of SLURM. Some sites manage neither memory nor GPUs, and
 a step that waits for a dead node would keep what it has from the next one.
