@@ -20,6 +20,7 @@ from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.record.files import locate_run_file
 from tokenmill.executors.record.repeating import use_repeated_modules
 from tokenmill.executors.run_state import driver_of, read_run
+from tokenmill.executors.waiting.episodes import forget_refusals
 
 __all__: list[str] = []
 
@@ -56,6 +57,8 @@ def _drive(
     run = read_run(run_dir)
     executor = make_executor(placement)
     check_kind(controller, executor)
+    if detach or controller == "process":  # a user has typed this command
+        forget_refusals(run_dir)
     if detach:
         check_kind("gate", executor)
         leave_run(run_dir, controller, executor)

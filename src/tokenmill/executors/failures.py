@@ -8,7 +8,7 @@ r"""Failure classes and the retry policy: pure functions of attempt records.
     hang        a gang showed no progress                    as error
     oom         the task ran out of memory                   more memory, up to max_memory_bytes
     timeout     a whole time limit was too short             more time, up to max_time_seconds
-    cut         the limit came early, or on a later shard    tried again
+    cut         the limit came early, or on a later shard    tried again, up to a limit of its own
     document    a document is suspected                      tried again, see ``documents.faults``
     node        the node failed                              \
     preempted   another job took its place                    |  tried again, at most max_lost times;
@@ -91,6 +91,8 @@ _MAX_GROWTH = 4.0
 _NEAR_MEMORY = 0.95
 _WHOLE_LIMIT = 0.8
 """Share of the time limit above which one shard counts as having used all of it."""
+_CUT_FACTOR = 4
+"""Factor on ``max_lost`` for cut attempts of one task, which may just have taken the shard late."""
 _BAD_SHARDS = 3
 """Different shards that fail on one node before it is avoided."""
 NOT_THE_NODE = ("mistake", "cancelled", "preempted", "network", "timeout", "cut", "oom")
@@ -202,6 +204,12 @@ def final_failure(
     if any(_at_cap(record, "timeout", "time_seconds", time_cap(resources)) for record in failed):
         fix = cap_fix or "raise max_time_seconds, or make shards smaller"
         return AttemptFailure(message=f"not done in {time_cap(resources):.0f} s; {fix}")
+    cut = [record for record in worst if record.kind == "cut"]
+    if cut and len(cut) >= resources.max_lost * (1 if cut[-1].world_size > 1 else _CUT_FACTOR):
+        return AttemptFailure(
+            message=f"a time limit ended it early {_times(len(cut))} without progress; save more often, "
+            "make shards smaller, or raise the site's signal_seconds or its flag time-min"
+        )
     lost = [record for record in worst if record.kind in LOST]
     return _lost_failure(lost, failed) if len(lost) >= resources.max_lost else None
 

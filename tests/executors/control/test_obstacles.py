@@ -13,7 +13,7 @@ from tokenmill import cli
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm import client
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.backends.slurm.obstacles import dependents, history, patience
+from tokenmill.executors.backends.slurm.obstacles import dependents, history, retry
 from tokenmill.executors.control.driver import Driver, run_recipe
 from tokenmill.executors.control.postmortem import classify_losses
 from tokenmill.executors.control.preparation import prepare_run
@@ -199,7 +199,7 @@ def test_a_submission_during_a_long_outage_is_not_doubled(lab):
     [
         ("PartitionDown", "partition"),
         ("ReqNodeNotAvail, Reserved for maintenance", "maintenance"),
-        ("ReqNodeNotAvail, UnavailableNodes:n[1-2]", "nodes"),
+        ("NodeDown", "nodes"),
         ("QOSGrpCPUMinutesLimit", "hours"),
         ("AssocGrpWallLimit", "hours"),
         ("JobHeldAdmin", "held"),
@@ -218,7 +218,14 @@ def test_an_obstacle_is_one_alert_for_each_episode(lab, reason, cause):
     assert f"({reason}). " in recipe_status(lab.url)[0].message
 
 
-@pytest.mark.parametrize(("reason", "alerts"), [("Priority", ["long_wait"]), ("Dependency", [])])
+@pytest.mark.parametrize(
+    ("reason", "alerts"),
+    [
+        ("Priority", ["long_wait"]),
+        ("ReqNodeNotAvail, UnavailableNodes:n[1-2]", ["long_wait"]),
+        ("Dependency", []),
+    ],
+)
 def test_a_long_wait_is_an_alert(lab, reason, alerts):
     lab.start_driver(long_wait_seconds=HOUR)
     lab.state = f"PENDING|cpu|{reason}"
@@ -282,10 +289,40 @@ def test_a_gate_whose_jobs_are_refused_leaves_at_its_time_limit(lab, monkeypatch
     assert not lab.names
 
 
+@pytest.mark.parametrize("refusal", [DRAINED, "QOSMaxSubmitJobPerUserLimit"])
+@pytest.mark.parametrize(("age", "delay"), [(600, 600), (9 * HOUR, HOUR)])
+def test_a_refused_gate_leaves_and_the_next_starts_later(lab, monkeypatch, refusal, age, delay):
+    monkeypatch.setattr("tokenmill.executors.control.driver.prepare_code", lambda *_, **__: None)
+    lab.refusals = iter([refusal] * 2)
+    run_recipe(lab.recipe, lab.url, lab.executor, detach=True, relay=lambda: False)
+    assert not lab.names
+    monkeypatch.setattr(episodes.WaitEpisode, "_seconds", lambda _: age)
+    lab.executor.hand_over(lab.url, "gate")
+    [script] = Path(lab.url).glob("controllers/*/controller.sbatch")
+    assert f"--begin=now+{delay}\n" in script.read_text()
+
+    monkeypatch.setenv("SLURM_JOB_NAME", lab.names.pop())
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(retry.signal, "raise_signal", lambda _: None)
+    lab.refusals = iter([refusal] * 2)
+    lab.executor.hand_over(lab.url, "gate")
+    assert ["scontrol", "update", "JobId=7", f"StartTime=now+{delay}"] in lab.commands
+
+
+@pytest.mark.parametrize("is_successor", [False, True])
+def test_a_user_who_resumes_starts_the_hours_of_a_refusal_anew(lab, is_successor):
+    error = SubmissionError("sbatch failed", got=UNKNOWN)
+    waits = [episodes.WaitEpisode(lab.url, name) for name in ("a", "")]
+    assert all(wait.tolerates(error) for wait in waits)
+    lab.age_wait(13 * HOUR)
+    prepare_run(lab.recipe, lab.url, lab.nodes, retry_failed=False, is_successor=is_successor)
+    assert [wait.tolerates(error) for wait in waits] == [not is_successor] * 2
+
+
 @pytest.mark.parametrize("is_controller", [False, True])
 def test_a_refused_controller_is_tried_again(lab, monkeypatch, is_controller):
     sent = []
-    monkeypatch.setattr(patience, "send_alerts", sent.append)
+    monkeypatch.setattr(retry, "send_alerts", sent.append)
     lab.executor.hand_over(lab.url, "job")
     monkeypatch.setenv("SLURM_JOB_NAME", lab.names.pop() if is_controller else "my-own-job")
     monkeypatch.setenv("SLURM_JOB_ID", "7")

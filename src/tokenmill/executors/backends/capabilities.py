@@ -58,6 +58,8 @@ class LimitPolicy(Protocol):
 
     keeps_slot: bool
     """Whether submissions leave room for a controller; it is set for a driver that will detach."""
+    partner_slots: dict[str, int]
+    """Trainer or sampler that launched jobs still lack -> its slots in the queue; set before a launch."""
     leaves_rest_to_gate: bool
     """Whether the queue is as full as it may be, so that a driver which detaches need not wait for room."""
     is_in_the_way: bool

@@ -60,6 +60,7 @@ from tokenmill.executors.launch import (
 )
 from tokenmill.executors.leases import LaunchMonitor
 from tokenmill.executors.planning.forecast import Forecast, JobSize, bound_resources
+from tokenmill.executors.planning.groups import find_partners
 from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.executors.run_state import JobStatus, excused_jobs, job_status
 from tokenmill.executors.waiting.clock import AwakeClock
@@ -120,8 +121,9 @@ def run_recipe(
         complete = refresh_latest(run_url)
         failed_before = [] if relay else [name for name, node in nodes.items() if node.folder.quarantined()]
         driver = Driver(nodes, executor, lock)
+        driver.is_gate = detach and relay is not None
 
-        def should_leave() -> bool:  # a gate whose jobs are refused has a time limit too
+        def should_leave() -> bool:
             return (detach and driver.is_queued) or (relay is not None and relay())
 
         poll_until_done(driver, run_url, on_change, should_leave)
@@ -157,6 +159,7 @@ class Driver:
     Attributes:
         launch_seconds: time in launches since the last pause; includes the work of a blocking executor.
         is_queued: whether, after a tick, there is work left and all that fits is running or queued.
+        is_gate: whether a later gate follows, so that a job which is refused for now counts as not fitting.
     """
 
     def __init__(
@@ -188,6 +191,7 @@ class Driver:
         self._scheduler_outage = SchedulerOutage(self._lock.run_url, clock)
         self._obstacles = ObstacleWatch(executor, clock)
         self.is_queued = False
+        self.is_gate = False
         self.launch_seconds = 0.0
         self._clock = clock
         # A driver inside an allocation is suspended together with its tasks.
@@ -216,8 +220,17 @@ class Driver:
         if self._limited:
             policy = self._limited.limit_policy
             policy.poll([each for each in self._launches() if each.token in live], self._limited.last_queue)
-            self.is_queued |= any(launched) and policy.leaves_rest_to_gate
+            if any(launched) and policy.leaves_rest_to_gate:
+                self.is_queued = self._missing_partners(live).keys().isdisjoint(busy)
+        self.is_queued |= self.is_gate and any(map(self._obstacles.is_refused, busy))
         return bool(busy)
+
+    def _missing_partners(self, live: set[str], next_job: str = "") -> dict[str, int]:
+        """Return the slots of each unlaunched trainer or sampler that a launched job, or the next, needs."""
+        launched = {each.folder.job.name for each in self._launches() if each.token in live}
+        jobs = {name: node.job for name, node in self.nodes.items() if name not in self._complete}
+        missing = find_partners(jobs.values(), launched | {next_job}).intersection(jobs) - launched
+        return {name: 1 if jobs[name].layout == "gang" else self._sizer.num_tasks(name) for name in missing}
 
     def recover(self) -> None:
         """Read the launches again after I/O errors, which may have interrupted a submission.
@@ -415,6 +428,8 @@ class Driver:
             if self._shared.takes(launch, live, lambda: self._list_open_jobs(live)):
                 self._obstacles.note_submission(launch)
                 return True
+            if self._limited:
+                self._limited.limit_policy.partner_slots = self._missing_partners(live, node.job.name)
             self.executor.launch(launch)
         except SubmissionError as error:
             return self._obstacles.tolerates(progress, launch, error)

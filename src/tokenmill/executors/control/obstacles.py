@@ -22,6 +22,8 @@ _OBSTACLE_POLLS = 3
 """Polls in a row that must show the same obstacle: SLURM revises its reasons."""
 _FULL_QUEUE_POLLS = 4
 """Polls between two tries at a full queue."""
+_GATE_REFUSALS = 2
+"""Refusals of a job after which a gate leaves it to a later gate, since a gate is billed while it waits."""
 _HAS_ALERT = {"has_alert": True}
 """Marks a warning that a driver leaves out if it prints alerts."""
 _log = logging.getLogger("tokenmill.driver")
@@ -45,6 +47,10 @@ class ObstacleWatch:
     def is_suspended(self, launch: Launch) -> bool:
         """Return whether the last poll has shown a suspended task of a launch."""
         return any(job.state in SUSPENDED_STATES for job in self._jobs(launch))
+
+    def is_refused(self, name: str) -> bool:
+        """Return whether the scheduler keeps refusing a job."""
+        return self._num_refusals[name] >= _GATE_REFUSALS
 
     def check(self, progress: JobProgress, launch: Launch) -> None:
         """Report why a launch waits; cancel it if the scheduler holds it or can never start it."""
@@ -112,6 +118,7 @@ class ObstacleWatch:
         if isinstance(error, QueueFullError):
             if error.tag == "may_pass" and not launch.after:  # a child could not start yet anyway
                 _episode(launch).tolerates(error)
+                self._num_refusals[name] += 1
             progress.not_before = self._clock() + _FULL_QUEUE_POLLS * poll_seconds
             return True
         if error.tag == "no_answer" and launch.token in launch.folder.launch_order():

@@ -10,6 +10,7 @@ from tokenmill.executors.job import Recipe
 from tokenmill.executors.quota.restore import restore_released
 from tokenmill.executors.record.files import is_job
 from tokenmill.executors.record.stored import record_choices
+from tokenmill.executors.waiting.episodes import forget_refusals
 
 __all__ = ["prepare_run"]
 
@@ -34,6 +35,8 @@ def prepare_run(
     )  # first, or a new run that is interrupted would pass for an old one
     write_run(recipe, run_url, nodes)
     restore_released(nodes)
+    if not is_successor:
+        forget_refusals(run_url)
     folders = [node.folder for node in nodes.values()]
     pin_inputs(run_url, folders, retry_failed=retry_failed, is_successor=is_successor)
     for name, node in nodes.items():

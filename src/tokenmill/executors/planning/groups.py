@@ -5,7 +5,7 @@ starts no later than its first job would, and groups never wait for each other i
 """
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from tokenmill.executors.job import Job
@@ -99,6 +99,13 @@ def find_trainer(job: Job) -> str:
     return (
         str(job.config["trainer"]) if rollouts.get("num_parts") or rollouts.get("sampler") == "vllm" else ""
     )
+
+
+def find_partners(jobs: Iterable[Job], names: Collection[str]) -> set[str]:
+    """Return the samplers and trainers without which the named jobs cannot work."""
+    trainers = {job.name: trainer for job in jobs if (trainer := find_trainer(job))}
+    samplers = {sampler for sampler, trainer in trainers.items() if trainer in names}
+    return samplers | {trainer for sampler, trainer in trainers.items() if sampler in names}
 
 
 def group_jobs(demands: Sequence[JobDemand]) -> list[JobGroup]:

@@ -9,6 +9,8 @@ __all__: list[str] = []
 Flags = dict[str, str | bool]
 MEMORY = frozenset({"mem", "mem-per-cpu", "mem-per-gpu"})
 GPUS = frozenset({"gpus", "gpus-per-task", "gpus-per-node", "gpus-per-socket"})
+CLUSTER_FLAGS = ("clusters", "cluster", "M")
+"""sbatch takes any unambiguous abbreviation, and guides often write --cluster."""
 _ALTERNATIVES = (MEMORY, GPUS, {"cpus-per-task", "cpus-per-gpu"}, {"requeue", "no-requeue"})
 """Groups of mutually exclusive flags."""
 
@@ -39,8 +41,7 @@ def override_flags(old: Mapping[str, str | bool], new: Mapping[str, str | bool])
 def check_flags(flags: Mapping[str, str | bool], where: str) -> None:
     """Raise ``ConfigError`` for a flag with which tokenmill could not start its jobs or find them again."""
     for name, value in with_dashes(flags).items():
-        # sbatch takes any unambiguous abbreviation, and guides often write --cluster
-        if value and name in ("clusters", "cluster", "M"):
+        if value and name in CLUSTER_FLAGS:
             raise ConfigError(
                 "this flag would send jobs to a cluster where status and cancel do not look",
                 where=where,

@@ -9,8 +9,15 @@ from tokenmill.executors.job import Resources
 from tokenmill.executors.planning.tracking import TrackingConfig
 from tokenmill.executors.sites.billing import check_weights
 from tokenmill.executors.sites.container import Container, other_form
-from tokenmill.executors.sites.flags import check_flags, override_flags, with_dashes, without_gpus
+from tokenmill.executors.sites.flags import (
+    CLUSTER_FLAGS,
+    check_flags,
+    override_flags,
+    with_dashes,
+    without_gpus,
+)
 from tokenmill.executors.sites.section import NUMBERS, SiteSection
+from tokenmill.executors.submissions import warn_once
 from tokenmill.values import added, added_mapping, build, check_range, nearest
 
 __all__ = ["Mail", "Site"]
@@ -127,10 +134,21 @@ class Site:
         fault = other_form(self.python, self.flags, self.srun_args)
         if fault and (fault.where == "python" or self.container):
             raise fault
+        self._adopt_cluster_flag()
         check_flags(self.flags, f"site {self.name}, flags")
         check_weights(self.billing_weights)
         check_range(self, *NUMBERS, "long_wait_seconds", at_least=0)
         self._check_sections()
+
+    def _adopt_cluster_flag(self) -> None:
+        """Move a flag that names one cluster to the key ``cluster``, which earlier releases did not have."""
+        for flag in CLUSTER_FLAGS:
+            name = self.flags.get(flag)
+            if not name or not isinstance(name, str) or self.cluster not in ("", name):
+                continue
+            object.__setattr__(self, "cluster", name)
+            object.__setattr__(self, "flags", {key: each for key, each in self.flags.items() if key != flag})
+            warn_once(f"site {self.name}: the flag {flag} is read as the key `cluster: {name}`")
 
     def _check_sections(self) -> None:
         for name in self.clusters:

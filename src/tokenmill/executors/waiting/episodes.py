@@ -15,7 +15,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import InputError, SubmissionError
 from tokenmill.executors.events import Event, record_event
-from tokenmill.executors.waiting.reasons import SUSPENSION, find_wait_cause
+from tokenmill.executors.waiting.reasons import FULL_QUEUE, SUSPENSION, find_wait_cause
 from tokenmill.object_store.retries import Backoff
 
 __all__: list[str] = []
@@ -23,6 +23,8 @@ __all__: list[str] = []
 MAX_REFUSAL_SECONDS = 12 * 3600.0
 """Patience with a refusal that is not known to pass; it covers a night without staff."""
 _MAX_PAUSE_SECONDS = 300.0
+_MIN_GATE_POLLS = 12
+_MAX_GATE_DELAY_SECONDS = 3600
 _REPEAT_SECONDS = 3600
 """Episodes of one job and cause within such a period share an alert: time slicing suspends every minute."""
 _LONG_WAIT_ADVICE = "`squeue --me --start` estimates its start; fewer nodes or less time often start sooner."
@@ -32,6 +34,14 @@ def refusal_pause_seconds(num_refusals: int, poll_seconds: float) -> float:
     """Return the pause after so many refusals in a row."""
     backoff = Backoff(first_seconds=2 * poll_seconds, max_seconds=min(30 * poll_seconds, _MAX_PAUSE_SECONDS))
     return backoff.pause_seconds(num_refusals)
+
+
+def forget_refusals(run_url: str) -> None:
+    """End the refusals of a run that a user continues, so that the next one is tried for the full time."""
+    for name in storage.list_names(storage.join(run_url, "alerts", "waits")):
+        episode = WaitEpisode(run_url, name.removesuffix(".json"))
+        if episode.read_refusal():
+            episode.end()
 
 
 def _shorten(error: SubmissionError) -> str:
@@ -52,6 +62,17 @@ class WaitEpisode:
         """Return the message about a refusal that no submission has followed; empty if there is none."""
         note = self._read()
         return str(note["text"]) if note.get("kind") in ("refused", "given_up") else ""
+
+    def gate_delay_seconds(self, poll_seconds: float) -> int:
+        """Return the time until a gate should try a refused job again; 0 if the job is not refused."""
+        if self._read().get("kind") != "refused":
+            return 0
+        seconds = max(self._seconds(), _MIN_GATE_POLLS * poll_seconds)
+        return math.ceil(min(seconds, _MAX_GATE_DELAY_SECONDS))
+
+    def waits_for_room(self) -> bool:
+        """Return whether the job was refused because the queue is full."""
+        return self._is_on("refused", FULL_QUEUE.name)
 
     def is_suspended(self) -> bool:
         """Return whether the job was suspended when its queue was last polled."""

@@ -73,7 +73,8 @@ _CAUSES = (
     ),
     WaitCause(
         "nodes",  # PartitionNodeLimit is also reported for nodes that are down for a while
-        r"PartitionNodeLimit|NodeDown|UnavailableNodes:\w|Required node not available",
+        # UnavailableNodes is left out: it lists drained nodes whether or not the job needs them.
+        r"PartitionNodeLimit|NodeDown|Required node not available",
         "Its partition has too few usable nodes for it (see `sinfo -R`). Wait, or ask for fewer.",
     ),
     WaitCause(

@@ -22,7 +22,12 @@ def check_queue(run_url: str, long_wait_seconds: float) -> None:
     queue = queue_of(run_url)
     if not queue.submissions:
         return
-    tokens = {name: folder.launch_order()[-1:] for name, folder in folders_of(run_url).items()}
+    tokens: dict[str, list[str]] = {}
+    for name, folder in folders_of(run_url).items():
+        newest = folder.launch_order()[-1:]
+        # As in the driver, the first incomplete job of a shared allocation stands for all.
+        if newest not in tokens.values() and folder.manifest() is None:
+            tokens[name] = newest
     tokens[""] = [token for token, each in queue.submissions.items() if each.is_controller]
     for name, own in tokens.items():
         episode = WaitEpisode(run_url, name)

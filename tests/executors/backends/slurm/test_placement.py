@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import yaml
+from sharing_jobs import make_job
 
 from tokenmill.doctor.submission import judge_trial
 from tokenmill.errors import ConfigError, SubmissionError
@@ -14,15 +15,18 @@ from tokenmill.executors.backends.slurm import client, shape
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.placement.access import with_trial
+from tokenmill.executors.backends.slurm.policy.user_limits import QOS_COLUMNS
 from tokenmill.executors.control.controller import check_kind, leave_gate
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.preview import preview_recipe
+from tokenmill.executors.events import count_events
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import GangPart, Job, Recipe, Resources, Sharding
 from tokenmill.executors.launch import launches_of
 from tokenmill.executors.run_state import folders_of, recipe_status
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting.episodes import WaitEpisode
+from tokenmill.executors.waiting.unattended import check_queue
 from tokenmill.operations.cancel import cancel
 from tokenmill.operations.site_probe import site_text
 from tokenmill.values import build, plain
@@ -218,7 +222,8 @@ def test_assumed_gpus_are_reported(centre, script, monkeypatch):
     ("text", "message"),
     [
         ("gpu_jobs: {acount: a}", "did you mean 'account'"),
-        ("flags: {clusters: other}", "`cluster: other`"),
+        ("{cluster: a, flags: {clusters: other}}", "`cluster: other`"),
+        ("flags: {clusters: 'a,b'}", "name one cluster"),
         ("sections: {a: {flags: {cluster: other}}}", "sections.a: flags"),
         ("cpu_jobs: {flags: {job: x}}", "find them again"),
         ("flags: {wait: true}", "would not return"),
@@ -323,6 +328,44 @@ def test_nothing_depends_on_a_job_of_another_cluster(centre, detach):
     train, gate = centre.queue
     assert (train["clusters"], gate["clusters"], gate["begin"]) == ("b", "a", "now+600")
     assert "dependency" not in gate
+
+
+def test_the_flag_of_an_earlier_release_names_the_cluster(centre, detach):
+    assert site_from("flags: {clusters: home}") == site_from("cluster: home")
+    run = detach("nodes_can_submit: false", job())
+    leave_gate(run.url, SlurmExecutor(site_from("flags: {clusters: home}")))
+    assert centre.queue[-1]["dependency"] == "afterany:1"
+
+
+@pytest.mark.parametrize(("refusal", "dependency"), [("PartitionDown", None), ("MaxJobCount", "afterany:1")])
+def test_a_refused_job_waits_for_queued_ones_only_to_get_room(centre, detach, refusal, dependency):
+    run = detach("nodes_can_submit: false", job("a"), job("b", ("a",)))
+    centre.queue.pop()
+    WaitEpisode(run.url, "b").tolerates(SubmissionError("sbatch failed", got=refusal))
+    run.executor.hand_over(run.url, "gate")
+    assert centre.queue[-1].get("dependency") == dependency
+
+
+def test_a_shared_allocation_has_one_alert_without_a_driver(centre, detach):
+    run = detach("{share_allocations: always, nodes_can_submit: false}", job("a"), job("b", ("a",)))
+    check_queue(run.url, long_wait_seconds=0)
+    assert len(centre.queue) == count_events(run.url)["obstacle"] == 1
+
+
+@pytest.mark.parametrize(("limit", "num_segments"), [(2, 1), (3, 1), (4, 2), (5, 3)])
+def test_samplers_come_before_segments_and_children(centre, tmp_path, monkeypatch, limit, num_segments):
+    centre.config["AccountingStorageEnforce"] = "associations,limits,qos"
+    qos = {"name": "normal", "maxsubmitpu": str(limit)}
+    centre.answers["qos"] = "|".join(qos.get(key, "") for key in QOS_COLUMNS)
+    counter = "tokenmill.executors.backends.slurm.policy.controllers.count_free_slots"
+    monkeypatch.setattr(counter, lambda *_: limit - len(centre.queue))
+    executor = SlurmExecutor(site_from("{partition: cpu, account: lab-cpu}"))
+    executor.limit_policy.keeps_slot = True
+    trainer = make_job(tmp_path, "policy", ranks=2, resources={"segments": 3})
+    jobs = trainer, make_job(tmp_path, "export", "policy"), make_job(tmp_path, "rollouts", trainer="policy")
+    queued = ["policy"] * num_segments + ["rollouts"]
+    run_recipe(recipe(*jobs), str(tmp_path / "run"), executor, detach=True)
+    assert [each["job-name"].split("-")[1] for each in centre.queue][:limit] == queued
 
 
 def test_nodes_that_cannot_submit_get_no_controllers(centre, detach):

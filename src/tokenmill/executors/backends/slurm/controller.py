@@ -17,7 +17,7 @@ from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, SubmissionError, TokenmillError
 from tokenmill.executors.backends.slurm.billing.quotes import record_controller_start, record_quotes
 from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit
-from tokenmill.executors.backends.slurm.obstacles.patience import submit_patiently
+from tokenmill.executors.backends.slurm.obstacles.retry import submit_with_retries
 from tokenmill.executors.backends.slurm.placement.clusters import current_cluster
 from tokenmill.executors.backends.slurm.policy.requests import read_headers
 from tokenmill.executors.backends.slurm.policy.run_policy import RunPolicy
@@ -35,9 +35,10 @@ from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.failures import error_class
 from tokenmill.executors.frozen.snapshot import code_lines, read_frozen, snapshot_path
-from tokenmill.executors.job import Resources
+from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import Launch, launches_of
 from tokenmill.executors.nodes.exclusions import excluded_nodes
+from tokenmill.executors.planning.groups import find_partners
 from tokenmill.executors.run_state import excused_jobs, folders_of
 from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.sites.site import Site
@@ -98,6 +99,8 @@ class Controller:
     """Nodes to avoid."""
     gate_seconds: int = GATE_SECONDS
     """Time limit if it is a gate, unless controllers get less."""
+    delay_seconds: int = 0
+    """Time from its submission to its earliest start, if it is a gate."""
 
     @property
     def name(self) -> str:
@@ -139,7 +142,9 @@ def _header(controller: Controller, executor: _Submitter, after: Sequence[str]) 
     if controller.kind == "gate":  # also if the site's flags give every job a time
         flags["time"] = str(max(1, min(controller.gate_seconds, executor.controller_seconds) // 60))
         flags.pop("time-min", None)
-        if not after and len(executor.fitted_site.clusters) > 1:
+        if controller.delay_seconds:
+            flags["begin"] = f"now+{controller.delay_seconds}"
+        elif not after and len(executor.fitted_site.clusters) > 1:
             flags["begin"] = f"now+{math.ceil(_REMOTE_POLLS * executor.poll_seconds)}"
     return [header_line(*flag) for flag in flags.items()]
 
@@ -159,16 +164,22 @@ def controller_script(controller: Controller, executor: _Submitter, after: Seque
     return "\n".join([*lines, "exec " + shlex.join([*words, "--controller", controller.kind]), ""])
 
 
-def start_controller(run_url: str, kind: str, executor: _Submitter, after: Sequence[str] = ()) -> str:
+def start_controller(
+    run_url: str, kind: str, executor: _Submitter, after: Sequence[str] = (), delay_seconds: int = 0
+) -> str:
     """Submit a controller for an existing run, to start after the job ids ``after``; returns its job id.
 
     Raises:
         ConfigError: the folder is out of reach of compute nodes.
         SubmissionError: SLURM refused.
     """
-    controller = _new_controller(run_url, kind, executor)
-    return submit_patiently(
-        lambda: _submit(controller, executor, after), run_url, executor.poll_seconds, after=after
+    controller = replace(_new_controller(run_url, kind, executor), delay_seconds=delay_seconds)
+    return submit_with_retries(
+        lambda: _submit(controller, executor, after),
+        run_url,
+        executor.poll_seconds,
+        after=after,
+        delay_seconds=delay_seconds,
     )
 
 
@@ -306,7 +317,7 @@ def leave_gate(run_url: str, executor: _Submitter) -> str:
         if not _has_pending_gate(run_url):
             gate = _new_controller(run_url, "gate", executor)
             # Room may come only when the run's own jobs end, and the user waits for this command.
-            submit_patiently(
+            submit_with_retries(
                 lambda: _submit(gate, executor, after), run_url, executor.poll_seconds, waits_for_room=False
             )
     except SubmissionError as error:
@@ -344,7 +355,31 @@ def hand_over(run_url: str, kind: str, executor: _Submitter) -> str:
     with contextlib.suppress(SubmissionError):  # the submission waits for a controller that is down
         if kind == "gate" and _has_pending_gate(run_url):
             return ""
-    return start_controller(run_url, kind, executor, after if kind == "gate" else [])
+    if kind != "gate":
+        return start_controller(run_url, kind, executor)
+    # A refusal may end long before the queued jobs do, so a gate that retries waits for a time instead.
+    delay = _retry_delay_seconds(run_url, jobs, executor.poll_seconds, has_queued=bool(after))
+    return start_controller(run_url, kind, executor, [] if delay else after, delay)
+
+
+def _retry_delay_seconds(run_url: str, jobs: Sequence[Job], poll_seconds: float, *, has_queued: bool) -> int:
+    """Return the time until a gate tries the refused jobs again; 0 if it only waits for the queued ones."""
+    partners = find_partners(jobs, [job.name for job in jobs])
+    delays = []
+    for job in jobs:
+        episode = WaitEpisode(run_url, job.name)
+        # The run's own jobs make room as they end, unless they need this one.
+        if not (has_queued and episode.waits_for_room()) or job.name in partners:
+            delays.append(episode.gate_delay_seconds(poll_seconds))
+    return min(filter(None, delays), default=0)
+
+
+def _is_on_current_cluster(launch: Launch) -> bool:
+    intent = launch.folder.intent(launch.token)
+    if intent.get("route", "") == current_cluster():
+        return True
+    # The launch may be from before the site named its cluster.
+    return bool(current_cluster()) and intent.get("cluster") == current_cluster()
 
 
 def _awaited_ids(run_url: str, executor: _Submitter) -> list[str] | None:
@@ -358,7 +393,7 @@ def _awaited_ids(run_url: str, executor: _Submitter) -> list[str] | None:
     live = executor.live(launches)
     waited = [launch for launch in launches if live is None or launch.token in live]
     # A job can depend only on those of its own cluster.
-    waited = [each for each in waited if each.folder.intent(each.token).get("route", "") == current_cluster()]
+    waited = [each for each in waited if _is_on_current_cluster(each)]
     return [job_id for launch in waited for job_id in executor.job_ids(launch)]
 
 

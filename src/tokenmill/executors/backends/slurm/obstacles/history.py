@@ -8,7 +8,16 @@ from pathlib import Path
 
 __all__: list[str] = []
 
-_INCIDENTAL = ("job-name", "comment", "output", "dependency", "kill-on-invalid-dep", "exclude", "time-min")
+_INCIDENTAL = (
+    "job-name",
+    "comment",
+    "output",
+    "dependency",
+    "kill-on-invalid-dep",
+    "exclude",
+    "time-min",
+    "begin",
+)
 """Flags that differ between the submissions of one request."""
 _SIZES = ("array", "nodes", "ntasks", "cpus-per-", "gpus", "mem", "time")
 """Prefixes of flags that shrink as the work is done."""
@@ -18,14 +27,14 @@ _AMOUNT = re.compile(r"(?:0-\d+%)?(\d+)M?")
 def was_taken(script: Path) -> bool:
     """Return whether an earlier submission has queued what this script asks for, or more."""
     receipts = script.parent.parent.glob("*/receipt*.json")
-    return _has_equal(script, {receipt.parent for receipt in receipts} - {script.parent})
+    return _fits_earlier_request(script, {receipt.parent for receipt in receipts} - {script.parent})
 
 
 def was_started(launch_folder: Path) -> bool:
     """Return whether SLURM has started what a launch asks for, in this launch or an earlier one."""
     folders = {folder for folder in launch_folder.parent.glob("*") if any(folder.glob("*.out"))}
     script = min(launch_folder.glob("*.sbatch"), default=None)
-    return script is not None and _has_equal(script, folders)
+    return script is not None and _fits_earlier_request(script, folders)
 
 
 def read_request(script: Path) -> list[tuple[str, str]]:
@@ -38,7 +47,7 @@ def read_request(script: Path) -> list[tuple[str, str]]:
     return [(name, value) for name, value in flags if name not in _INCIDENTAL]
 
 
-def _has_equal(script: Path, folders: set[Path]) -> bool:
+def _fits_earlier_request(script: Path, folders: set[Path]) -> bool:
     request = read_request(script)
     earlier = (read_request(path) for folder in folders for path in folder.glob("*.sbatch"))
     return any(len(request) == len(other) and all(map(_is_within, request, other)) for other in earlier)

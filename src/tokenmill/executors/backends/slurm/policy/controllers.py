@@ -73,7 +73,7 @@ def _compare_partition(
         yield f"partition {name} has only {num_cpus} CPUs"
 
 
-def may_be_our_fault(reason: str) -> bool:
+def is_shared_limit(reason: str) -> bool:
     """Return whether a job with this reason waits for a limit towards which a controller may count."""
     return bool(_SHARED_LIMIT.search(reason))
 

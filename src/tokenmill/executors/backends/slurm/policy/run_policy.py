@@ -39,7 +39,7 @@ class RunPolicy:
 
     Args:
         site: the site, with all its sections.
-        facts: returns the cached facts of the cluster to which clients talk at that moment.
+        facts: returns the cached facts of the current cluster, which ``on_cluster`` selects.
         controller_header: returns the flags of a controller job, as lines of a script.
     """
 
@@ -53,19 +53,20 @@ class RunPolicy:
         self._shorteners: dict[ClusterFacts, JobShortener] = {}
         self._waits: Counter[tuple[str, str]] = Counter()
         self.keeps_slot = controllers.is_controller()
+        self.partner_slots: dict[str, int] = {}
         self.leaves_rest_to_gate = False
         self.is_in_the_way = False
 
     @property
     def shortener(self) -> JobShortener:
-        """That of the cluster to which clients talk at this moment."""
+        """The shortener of the current cluster, which ``on_cluster`` selects."""
         facts = self._facts()
         return self._shorteners.setdefault(facts, JobShortener(self._site, facts))
 
     def _find_problems(self, jobs: Sequence[Job]) -> list[LimitProblem]:
         problems = []
         for route, group in group_by_route(jobs, self._site).items():
-            # The facts are its own, since the empty answers of an outage must not shape later submissions.
+            # Bypass the cache, or the empty answers of an outage would shape later submissions.
             with on_cluster(route), contextlib.suppress(SubmissionError):
                 facts = ClusterFacts()
                 problems += find_access_problems(group, self._site, facts)
@@ -138,8 +139,15 @@ class RunPolicy:
         limit = controllers.find_queue_limit(self._controller(facts))
         return controllers.count_free_slots(limit, facts) >= _STANDBY_SLOTS
 
-    def keep_slot(self, script: str, resources: Resources) -> None:
-        """Raise ``QueueFullError`` if a script would take the slot that the next controller needs."""
+    def keep_slots(self, script: str, launch: Launch, segment: int) -> None:
+        """As ``keep_slot``, but a trainer and its samplers come before the gate and before jobs that wait."""
+        others = dict(self.partner_slots)
+        if others.pop(launch.folder.job.name, 0) and not segment:
+            return
+        self.keep_slot(script, launch.asked, sum(others.values()) if segment or launch.after else 0)
+
+    def keep_slot(self, script: str, resources: Resources, num_reserved: int = 0) -> None:
+        """Raise ``QueueFullError`` if a script would take the next controller's slot, or a reserved one."""
         if not self.keeps_slot or find_route(resources, self._site) != self._route:
             return
         facts = self._facts()
@@ -153,10 +161,13 @@ class RunPolicy:
         except SubmissionError:
             return
         num_jobs = sum(part.num_jobs for part in parts if part.counts_towards(limit))
-        if 0 < num_free <= num_jobs:
+        if num_jobs and 0 < num_free <= num_jobs + num_reserved:
             self.leaves_rest_to_gate = True
-        if 0 < num_free == num_jobs:  # SLURM itself refuses more, unless the limit was raised meanwhile
+        # SLURM itself refuses more than are free, unless the limit was raised meanwhile.
+        if 0 < num_jobs <= num_free <= num_jobs + num_reserved:
             got = f"{describe_limit(limit)}, and the last is kept for the run's next controller"
+            if num_reserved:
+                got += f", and {num_reserved} for a trainer or its samplers"
             raise QueueFullError("SLURM takes no more jobs for now", got=got, tag="may_pass")
 
     def note_full_queue(self) -> None:
@@ -183,9 +194,7 @@ class RunPolicy:
         for launch in launches:
             reason = find_wait_reason(queue.jobs(launch.token) or ())
             self._waits[launch.token, reason] += 1
-            if self._waits[launch.token, reason] != _BLOCKED_POLLS or not controllers.may_be_our_fault(
-                reason
-            ):
+            if self._waits[launch.token, reason] != _BLOCKED_POLLS or not controllers.is_shared_limit(reason):
                 continue
             facts = ClusterFacts()  # the limits may have changed
             script = storage.local_path(storage.join(launch.url, "chunk0.sbatch")).read_text(encoding="utf-8")

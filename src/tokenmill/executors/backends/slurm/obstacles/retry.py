@@ -18,19 +18,24 @@ from tokenmill.executors.waiting.unattended import send_alerts
 
 __all__: list[str] = []
 
+_REQUEUE_SECONDS = 120
+"""SLURM's own delay of a requeued job, in which its old credential expires. It must not be shortened."""
 _REQUEUE_REFUSALS = 2
 """Refusals after which a controller requeues itself; more would outlast the notice of its time limit."""
 
 
-def submit_patiently(
+def submit_with_retries(
     submit: Callable[[], str],
     run_url: str,
     poll_seconds: float,
     *,
     waits_for_room: bool = True,
     after: Sequence[str] = (),
+    delay_seconds: int = 0,
 ) -> str:
     """Call ``submit`` until it returns the id of a controller's job, which waits for the ids ``after``.
+
+    A controller that requeues itself instead waits for the same ids, and for ``delay_seconds``.
 
     Raises:
         SubmissionError: the refusal will not pass; without ``waits_for_room`` also if the queue is full.
@@ -54,24 +59,25 @@ def submit_patiently(
         if num_refusals == 1:
             send_alerts(run_url)
         if num_refusals >= _REQUEUE_REFUSALS:
-            _requeue_own_job(run_url, after)
+            _requeue_own_job(run_url, after, delay_seconds)
         time.sleep(refusal_pause_seconds(num_refusals, poll_seconds))
 
 
-def _requeue_own_job(run_url: str, after: Sequence[str]) -> None:
+def _requeue_own_job(run_url: str, after: Sequence[str], delay_seconds: int) -> None:
     """Put this process's job back into the queue if it is a controller; SLURM then ends the process."""
     if not any(f"-{each.token}-" in variable("SLURM_JOB_NAME") for each in controllers_of(run_url)):
         return
     job_id = variable("SLURM_JOB_ID")
-    # Only a pending job takes a dependency, so this process must outlive the SIGTERM of its requeue.
-    handler = signal.signal(signal.SIGTERM, signal.SIG_IGN) if after else None
+    updates = [f"Dependency=afterany:{':'.join(after)}"] if after else []
+    if delay_seconds > _REQUEUE_SECONDS:
+        updates.append(f"StartTime=now+{delay_seconds}")
+    # Only a pending job takes these updates, so this process must outlive the SIGTERM of its requeue.
+    handler = signal.signal(signal.SIGTERM, signal.SIG_IGN) if updates else None
     try:
         run_client(["scontrol", "requeue", job_id])
-        if after:
+        if updates:
             with contextlib.suppress(SubmissionError):  # it then starts early, and requeues itself again
-                run_client(
-                    ["scontrol", "update", f"JobId={job_id}", f"Dependency=afterany:{':'.join(after)}"]
-                )
+                run_client(["scontrol", "update", f"JobId={job_id}", *updates])
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
     except SubmissionError as error:
