@@ -32,7 +32,8 @@ class Member:
     @property
     def variables(self) -> dict[str, str]:
         """Variables of all its processes; the caches are its own, since it cannot write into the checkout."""
-        return VARIABLES | {"PYTHONPYCACHEPREFIX": str(self.home / "bytecode"), "GLOO_SOCKET_IFNAME": "lo"}
+        caches = {"PYTHONPYCACHEPREFIX": f"{self.home}/bytecode", "NUMBA_CACHE_DIR": f"{self.home}/kernels"}
+        return VARIABLES | caches | {"GLOO_SOCKET_IFNAME": "lo"}
 
     def make_folder(self, path: Path) -> Path:
         """Create a folder that belongs to the user."""

@@ -1,4 +1,4 @@
-"""What a centre's administrators and hardware do to a run, one obstacle after the other."""
+"""The obstacles that a centre's administrators and hardware put before a run, one after the other."""
 
 import contextlib
 import json
@@ -35,7 +35,7 @@ class ObstacleCourse:
     pauses: Path
     """Folder in which paused workers say where they are."""
     messages: list[dict[str, Any]]
-    """What the user's webhook has received."""
+    """The messages that the user's webhook has received."""
     has_failed: Callable[[], bool]
     """Whether the user's command has failed."""
     rows: list[Row] = field(default_factory=list)
@@ -62,16 +62,16 @@ class ObstacleCourse:
             self._administer(f"scontrol update partition={partition} state=drain")
             self._administer(f"scontrol update job={job} timelimit={int(used.split(':')[0]) + 2}")
         with self._alerting("a maintenance", "obstacle", "ReqNodeNotAvail|maintenance"):
-            self._administer(
-                "scontrol create reservation=works starttime=now duration=120 users=root nodes=ALL "
-                "flags=maint,ignore_jobs"
-            )
+            self._announce_maintenance("now")
             self._administer(f"scontrol update partition={partition} state=up")
         with self._alerting("used-up hours", "obstacle", "AssocGrpCPUMinutes"):
             self._administer(f"sacctmgr -i modify account {account} set GrpTRESMins=cpu=1")
             self._administer("scontrol delete reservation=works")
+            # The training asks for two hours, so it starts before this one only with a shorter time limit.
+            self._announce_maintenance("now+90minutes")
         self._administer(f"sacctmgr -i modify account {account} set GrpTRESMins=cpu=1000000")
         node = self._await_step(LOST_NODE_STEP)["node"]
+        self._administer("scontrol delete reservation=works")
         with self._alerting("a lost node of the training", "restart|worker_lost"):
             self._lose_node(node)
 
@@ -111,6 +111,11 @@ class ObstacleCourse:
         pattern = f"jobs/train-*/holds/{step}.json"
         self.expect(f"step {step} of the training", lambda: any(self.run.glob(pattern)))
         return json.loads(next(self.run.glob(pattern)).read_text())
+
+    def _announce_maintenance(self, start: str) -> None:
+        options = "duration=120 users=root nodes=ALL flags=maint,ignore_jobs"
+        if not self._administer(f"scontrol create reservation=works starttime={start} {options}"):
+            raise StuckRunError("SLURM has refused the reservation")
 
     def _lose_node(self, node: str) -> None:
         """Kill all processes of a node, and boot it again once SLURM has noticed."""
