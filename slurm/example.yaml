@@ -26,7 +26,7 @@ python: /scratch/my_group/tokenmill/.venv/bin/python  # the submitting one if le
 container: null           # workers in an image: see example_apptainer.yaml and example_pyxis.yaml
 
 max_array_size: 0         # 0: ask `scontrol show config`
-max_tasks: 500            # most array tasks that one launch of a job asks for
+max_tasks: 500            # most workers in one launch of a job; leave it out to fill many whole nodes
 flags:                    # sbatch flags without dashes, which replace ours; "" removes one
   mail-type: FAIL
 srun_args: []             # further arguments of srun for gangs, such as --cpu-bind=cores

@@ -21,6 +21,8 @@ gpu_jobs:
 controllers: &small
   partition: small          # billed by the core
   whole_nodes: false
+  cores_per_node: 128
+  memory_bytes_per_node: 240_000_000_000
   max_jobs: 200
   billing_weights: {cpu: 1}
 sections:

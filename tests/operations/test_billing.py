@@ -4,7 +4,7 @@ import json
 import os
 import shutil
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -32,7 +32,7 @@ from tokenmill.executors.sites.section import SiteSection
 from tokenmill.executors.sites.site import Site
 from tokenmill.operations.billing import bill, records
 from tokenmill.operations.billing.text import bill_notes, bill_title
-from tokenmill.operations.cost import Prices, UsageTracker, record_prices
+from tokenmill.operations.cost import Prices, UsageTracker, record_prices, total
 from tokenmill.operations.report import write_report
 
 NODE = Quote(tres={"cpu": 8, "node": 1, GPU: 2, "billing": 20})
@@ -127,6 +127,17 @@ def test_requeues_gates_and_accounts_are_billed(lab: Lab) -> None:
     ):
         assert "Account other: 10 billing-hours" in text
         assert "controllers" in text
+
+
+def test_a_run_without_quotes_keeps_the_price_of_its_tasks(lab: Lab) -> None:
+    lab.submit("a", 1)
+    lab.submit("b", 2)  # sacct has forgotten it
+    lab.account("1", 1)
+    usage = replace(total([]), core_hours=3, gpu_hours=2)
+    trackers: Any = dict.fromkeys("ab", SimpleNamespace(usage=usage, list_spans=list))
+    found = bill.make_bill(str(lab.run), records.refresh_records(str(lab.run)), trackers) or {}
+    lines = [(line["core_hours"], line["gpu_hours"], line["is_estimate"]) for line in found["lines"]]
+    assert lines == [(8, 2, True), (3, 2, True)]
 
 
 def test_a_shared_allocation_is_billed_once(lab: Lab) -> None:

@@ -32,7 +32,7 @@ def run(job: Job = JOB, faults: Faults | None = None, **machines: Any) -> Outcom
         ({"whole_nodes": True}, 4, 16),
         ({"whole_nodes": True, "packing": "never"}, 32, 128),
         ({"whole_nodes": True, "max_jobs": 5}, 2, 16),
-        ({"whole_nodes": True, "max_tasks": 4}, 4, 16),
+        ({"whole_nodes": True, "max_tasks": 16}, 2, 16),
         ({"whole_nodes": True, "memory_bytes_per_node": 4 * JOB.resources.memory_bytes}, 8, 32),
         ({"whole_nodes": True, "gpus_per_node": 4, "billing_weights": {"gres/gpu": 1}}, 4, 8),
     ],

@@ -15,6 +15,7 @@ from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.evaluation.grading.sandbox_warnings import check_sandboxes
 from tokenmill.executors.backends.capabilities import ChecksRequests, HasLimitPolicy
 from tokenmill.executors.control.controller import nodes_can_submit
+from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.graph import Node, lay_out, source_of
 from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.launch import Executor
@@ -34,6 +35,8 @@ from tokenmill.executors.planning.hardware import Hardware, read_run_hardware
 from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.record.files import has_manifest
 from tokenmill.executors.sources import Source
+from tokenmill.operations.billing.planned import check_hours
+from tokenmill.operations.planning.needs import estimate_needs
 from tokenmill.operations.tables import print_table
 from tokenmill.recipes.custom_layers import check_stored_layers
 from tokenmill.recipes.draft import is_shipped
@@ -155,11 +158,24 @@ def admit_run(
     if not isinstance(executor, HasLimitPolicy):
         return []
     policy = executor.limit_policy
-    warnings = policy.admit(_remaining_jobs(recipe, run_dir))
+    jobs = _remaining_jobs(recipe, run_dir)
+    warnings = policy.admit(jobs)
+    if policy.should_check_hours(jobs):
+        warnings += _check_hours(recipe, run_dir, executor)
     if detach and nodes_can_submit(executor):
         policy.check_controller(controller)
         policy.keeps_slot = True
     return warnings
+
+
+def _check_hours(recipe: Recipe, run_dir: str, executor: Executor) -> list[str]:
+    try:
+        previews = preview_recipe(recipe, run_dir, executor)
+        complete = {each.name for each in previews if each.state == "complete"}
+        estimates = estimate_jobs(recipe, "", complete, run_dir)
+        return check_hours(estimate_needs(recipe, previews, estimates, None), executor)
+    except TokenmillError as error:
+        return [f"the run is not compared with the hours that are left: {error.what}"]
 
 
 def preview_controller(recipe: Recipe, run_dir: str, executor: Executor, controller: str) -> None:

@@ -14,7 +14,7 @@ from tokenmill.executors.backends.slurm.limits import ClusterFacts, count_gpus
 from tokenmill.executors.backends.slurm.packing.nodes import count_nodes, node_size, without_reserved
 from tokenmill.executors.backends.slurm.placement.access import Charge, find_default_account, list_charges
 from tokenmill.executors.job import Resources
-from tokenmill.executors.sites.site import Site
+from tokenmill.executors.sites.site import DEFAULT_MAX_TASKS, Site
 
 __all__ = ["site_text"]
 
@@ -179,18 +179,26 @@ def _settings(cluster: ClusterFacts, partitions: Mapping[str, str]) -> Iterator[
     if name := variable("SLURM_CLUSTERS"):
         yield "cluster", name, "from SLURM_CLUSTERS"
     partition = partitions.get("cpu_jobs", "")
-    yield "partition", partition, "for jobs without GPUs"
+    yield "partition", partition, "for jobs without GPUs; if you change it, revise cpu_jobs too"
     if chosen := partitions.get("gpu_jobs"):
         with_gpus = [name for name in _list_usable(cluster) if _gpu_types(cluster, name)]
         gpu_types = sorted(_gpu_types(cluster, chosen))
-        yield "gpu_partition", chosen, f"of {', '.join(with_gpus)}"
+        yield "gpu_partition", chosen, f"of {', '.join(with_gpus)}; if you change it, revise gpu_jobs too"
         yield "gpu_type", "" if gpu_types[1:] else gpu_types[0], "empty: any"
     yield from _charge_settings(cluster, partitions, "")
-    charge = _choose_charges(cluster, partitions).get("cpu_jobs", Charge("", ""))
-    if (jobs := cluster.policy(partition, *charge)[1]) < math.inf:
-        tasks = min(Site.max_tasks, math.ceil(_SHARE_OF_SUBMISSIONS * jobs))
-        yield "max_tasks", tasks, f"you may queue {jobs} jobs, array tasks included"
-    elif (arrays := cluster.array_size()) and not arrays[0]:
-        yield "max_tasks", 100, "there are no arrays, so every task is a call of sbatch"
+    yield from _task_settings(cluster, partitions)
     if not cluster.limits(partition).has_memory:
         yield "flags", {"mem": ""}, "nodes are configured without memory, so none is requested"
+
+
+def _task_settings(cluster: ClusterFacts, partitions: Mapping[str, str]) -> Iterator[_Setting]:
+    """Yield ``max_tasks``, unless workers will be packed: it would keep them from filling their nodes."""
+    if any(_is_whole(cluster, name) for name in partitions.values()):
+        return
+    place = (partitions.get("cpu_jobs", ""), *_choose_charges(cluster, partitions).get("cpu_jobs", ("", "")))
+    if (jobs := cluster.policy(*place)[1]) < math.inf:
+        tasks = min(DEFAULT_MAX_TASKS, math.ceil(_SHARE_OF_SUBMISSIONS * jobs))
+        if cluster.user_limits(*place).max_jobs >= min(jobs, DEFAULT_MAX_TASKS):
+            yield "max_tasks", tasks, f"you may queue {jobs} jobs; beyond that, workers are packed"
+    elif (arrays := cluster.array_size()) and not arrays[0]:
+        yield "max_tasks", 100, "there are no arrays, so every task is a call of sbatch"

@@ -71,6 +71,16 @@ class LimitPolicy(Protocol):
     def admit(self, jobs: Sequence[Job]) -> list[str]:
         """Return those sentences, or raise ``SubmissionError`` if a job can never start."""
 
+    def should_check_hours(self, jobs: Sequence[Job]) -> bool:
+        """Return whether a user is starting jobs whose hours are limited, so that an estimate is of use."""
+
+    def check_hours(self, uses: Sequence[tuple[Job, str, float]]) -> list[str]:
+        """Return a warning for each grant of hours that does not cover the run.
+
+        Args:
+            uses: each job, its script, and the expected seconds of all its allocations together.
+        """
+
     def check_controller(self, kind: str) -> None:
         """Raise ``SubmissionError`` if no controller can work; only warn of the gate behind a "process"."""
 

@@ -22,6 +22,8 @@ from tokenmill.values import added, added_mapping, build, check_range, nearest
 
 __all__ = ["Mail", "Site"]
 
+DEFAULT_MAX_TASKS = 1000
+
 
 @dataclass(frozen=True, kw_only=True)
 class Mail:
@@ -75,8 +77,8 @@ class Site:
     """The container of all workers; none: they run on the host."""
     max_array_size: int = 0
     """Largest array of the cluster; 0: ask ``scontrol show config``."""
-    max_tasks: int = 1000
-    """Maximum array tasks in one launch of a job; if its workers are packed, the maximum nodes."""
+    max_tasks: int | None = added(None)
+    """Maximum workers in one launch of a job, packed or not; null: 1,000, or more if they are packed."""
     srun_args: tuple[str, ...] = ()
     """Further arguments of ``srun`` for gangs."""
     flags: Mapping[str, str | bool] = field(default_factory=dict)
@@ -190,18 +192,23 @@ class Site:
                 fix=nearest(section, self.sections)
                 or f"add to the site's file: sections: {{{section}: {{partition: PARTITION}}}}",
             )
-        return replace(site._apply(self.sections[section]), sections={section: SiteSection()})
+        return replace(site._move(self.sections[section]), sections={section: SiteSection()})
 
     def for_controller(self) -> "Site":
         """Return the flat site of controllers and gates, which run on the host."""
         # The constraint at the top is that of the work, often a kind of GPU; only a section's applies.
-        site = replace(self, constraint="")._flatten(has_gpus=False)._apply(self.controllers)
+        site = replace(self, constraint="")._flatten(has_gpus=False)._move(self.controllers)
         return replace(site, container=None, controllers=SiteSection(constraint=site.constraint or None))
 
     def job_sites(self) -> list["Site"]:
         """Return the flat sites that jobs can have."""
         names = ["", *self.sections]
         return [self.for_kind(has_gpus=kind, section=name) for name in names for kind in (False, True)]
+
+    @property
+    def max_array_tasks(self) -> int:
+        """Maximum SLURM jobs in one launch of a job."""
+        return DEFAULT_MAX_TASKS if self.max_tasks is None else self.max_tasks
 
     @property
     def mentions_gpus(self) -> bool:
@@ -228,6 +235,15 @@ class Site:
             # What the top level says about GPUs does not hold in a partition for CPUs.
             site = replace(site, flags=without_gpus(with_dashes(self.flags)), gpus_per_node=0)
         return site._apply(self.cpu_jobs)
+
+    def _move(self, section: SiteSection) -> "Site":
+        """Apply a section; in another partition or cluster, it inherits nothing about the nodes."""
+        moved = self._apply(section)
+        places = {(each.cluster, each.flags.get("partition", each.partition)) for each in (self, moved)}
+        if len(places) == 1:
+            return moved
+        blank = replace(self, cores_per_node=0, gpus_per_node=0, memory_bytes_per_node=0, whole_nodes=None)
+        return blank._apply(section)
 
     def _apply(self, section: SiteSection) -> "Site":
         values = section.given()

@@ -48,6 +48,8 @@ def make_bill(
         else:
             charges[group] += accounted
         num_unknown += each.accounted is None and not each.quotes
+    if any(charges.values()):  # otherwise no bill is shown, but the price of the tasks
+        estimated |= _add_unquoted(charges, records, trackers)
     prices = prices_of(run_url)
     everything = [pair for own in charges.values() for pair in own]
     open_times = [
@@ -67,6 +69,27 @@ def make_bill(
             if own
         ],
     }
+
+
+def _add_unquoted(
+    charges: Mapping[tuple[str, ...], _Charges], records: BillingRecords, trackers: Mapping[str, UsageTracker]
+) -> set[tuple[str, ...]]:
+    """Raise the lines of submissions without a quote to their tasks' hours; return the lines that changed.
+
+    Earlier releases stored no quotes, and by default sacct lists no GPUs.
+    """
+    unquoted = [each for each in records.submissions.values() if each.jobs and not each.quotes]
+    changed = set()
+    for group, own in charges.items():
+        submissions = [each for each in unquoted if each.jobs[0] in group]
+        usage = total([trackers[name].usage for name in group if name in trackers])
+        missing = BilledHours(gpu_hours=max(0.0, usage.gpu_hours - _add(own).gpu_hours))
+        if not all(each.is_final and each.accounted for each in submissions):
+            missing = replace(missing, core_hours=max(0.0, usage.core_hours - _add(own).core_hours))
+        if submissions and missing != BilledHours():
+            own.append((own[0][0] if own else "", missing))
+            changed.add(group)
+    return changed
 
 
 def _add(charges: _Charges, account: str | None = None) -> BilledHours:

@@ -2,6 +2,8 @@
 
 from collections.abc import Mapping
 
+from tokenmill.executors.backends.capabilities import HasLimitPolicy
+from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites.billing import BilledHours
 from tokenmill.operations.planning.critical_path import longest_chain_seconds
 from tokenmill.operations.planning.needs import JobNeeds
@@ -17,6 +19,18 @@ def estimate_charges(needs: Mapping[str, JobNeeds]) -> dict[str, BilledHours]:
             charge = quote.charge(quote.num_jobs * _estimate_held_seconds(each, needs))
             charges[quote.account] = charges.get(quote.account, BilledHours()) + charge
     return charges
+
+
+def check_hours(needs: Mapping[str, JobNeeds], executor: Executor) -> list[str]:
+    """Return a warning for each grant of hours that the jobs are expected to use up."""
+    if not isinstance(executor, HasLimitPolicy):
+        return []
+    uses = []
+    for each in needs.values():
+        if quotes := each.preview.quotes:
+            seconds = quotes[0].num_jobs * _estimate_held_seconds(each, needs)
+            uses.append((each.job, each.preview.scripts[0], seconds))
+    return executor.limit_policy.check_hours(uses)
 
 
 def _estimate_held_seconds(first: JobNeeds, needs: Mapping[str, JobNeeds]) -> float:

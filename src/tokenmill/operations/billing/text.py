@@ -59,7 +59,9 @@ def bill_notes(bill: Mapping[str, Any]) -> list[str]:
     if any(line["is_estimate"] for line in bill["lines"]):
         notes.append("Estimates count only the time in which tasks ran, so the real bill is higher.")
     if bill["num_unknown"]:
-        notes.append(f"Not counted: {units.counted(bill['num_unknown'], 'submission')} of unknown size.")
+        notes.append(
+            f"Not in billing-hours: {units.counted(bill['num_unknown'], 'submission')} of unknown size."
+        )
     if bill["problem"]:
         notes.append(f"Accounting is missing: {bill['problem']}.")
     return [units.printable(note) for note in notes]

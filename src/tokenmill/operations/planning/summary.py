@@ -17,7 +17,7 @@ from tokenmill.executors.planning.groups import JobGroup, count_waits
 from tokenmill.executors.sites.billing import BilledHours
 from tokenmill.html import units
 from tokenmill.native.ahead import needs_compiling
-from tokenmill.operations.billing.planned import estimate_charges
+from tokenmill.operations.billing.planned import check_hours, estimate_charges
 from tokenmill.operations.planning.needs import JobNeeds, Machine, estimate_needs, find_machine, wall_seconds
 from tokenmill.operations.planning.prediction import stat_file_system
 
@@ -87,6 +87,7 @@ def summarize_plan(
     disk = stat_file_system(run_url)
     free_bytes = disk.f_bavail * disk.f_frsize if disk else None
     stops, warnings = _find_obstacles(needs, estimates, machine)
+    warnings += check_hours(needs, executor)
     minor = [name for name, each in needs.items() if not each.duration and name not in main]
     groups = tuple(dict.fromkeys(each.group for each in previews if each.group))
     parents = {each.name: each.parents for each in previews if each.name in needs}

@@ -46,7 +46,7 @@ def answers(monkeypatch, tmp_path):
         "sinfo": "cpu|16|64000|gpu:4|40|(null)",
     }
     monkeypatch.setenv("PATH", str(tmp_path))  # a query without an answer here must not reach a cluster
-    for module in (client, limits, nodes, queries, queue_view):
+    for module in (client, limits, queries, queue_view):
         monkeypatch.setattr(module, "run_client", lambda words, **_: "".join(texts.get(w, "") for w in words))
     monkeypatch.setattr(executor, "submit", lambda *_, **__: "7")
     return texts
@@ -87,7 +87,11 @@ def test_packings_keep_the_limits_and_waste_few_nodes():
         ({"node": WHOLE, "max_running": 200}, {}, 90_000, 20_000, Packing(128, 1, 157)),
         ({"node": WHOLE, "max_running": 27}, {}, 90_000, 20_000, Packing(125, 8, 20)),
         ({"node": SHARED, "max_running": 200, "max_queued": 210}, {}, 20_000, 20_000, Packing(125, 4, 40)),
-        ({"node": WHOLE, "max_tasks": 2}, {}, 900, 256, Packing(128, 1, 2)),
+        ({"node": WHOLE, "max_tasks": 256}, {"tasks": 900}, 900, 256, Packing(128, 1, 2)),
+        ({"node": WHOLE, "max_tasks": 1000}, {}, 30_000, 1000, Packing(125, 1, 8)),
+        ({"node": SHARED, "max_tasks": 50, "max_queued": 100}, {}, 30_000, 50, None),
+        ({"node": SHARED, "max_tasks": 300, "max_running": 200}, {}, 30_000, 300, Packing(2, 1, 150)),
+        ({"node": SHARED, "max_queued": 2000}, {}, 30_000, 1000, None),
         ({"node": WHOLE}, {"tasks": 130}, 900, 128, Packing(128, 1, 1)),
         ({"node": WHOLE}, {"gpus": 2}, 6, 6, Packing(2, 1, 3)),
         ({"node": WHOLE}, {"memory_bytes": 64 * GB}, 8, 8, Packing(4, 1, 2)),

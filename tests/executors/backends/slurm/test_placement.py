@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -9,6 +10,7 @@ import pytest
 import yaml
 from sharing_jobs import make_job
 
+from tokenmill.api.estimates import admit_run
 from tokenmill.doctor.submission import judge_trial
 from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors.backends.slurm import client, shape
@@ -28,6 +30,7 @@ from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.executors.waiting.unattended import check_queue
 from tokenmill.operations.cancel import cancel
+from tokenmill.operations.planning.summary import summarize_plan
 from tokenmill.operations.site_probe import site_text
 from tokenmill.values import build, plain
 
@@ -291,6 +294,87 @@ def test_the_probe_writes_sections_that_pass_the_checks(centre):
     assert site.for_controller().partition == "shared"
     check(text)
     check(text, gpus=1)
+
+
+NODE_TYPES = "--format=%R|%c|%m|%G|%D|%f"
+WIDE = replace(job(), sharding=Sharding(mode="count", count=900))
+
+
+def limit_qos(centre, **columns):
+    centre.config["AccountingStorageEnforce"] = "associations,limits,qos"
+    centre.answers["qos"] = "|".join({"name": "normal", **columns}.get(key, "") for key in QOS_COLUMNS)
+
+
+@pytest.mark.parametrize(("setting", "num_tasks"), [("NO", 50), ("EXCLUSIVE", 900)])
+def test_a_probed_site_limits_workers_only_on_shared_nodes(centre, setting, num_tasks):
+    limit_qos(centre, maxsubmitpu="100")
+    centre.answers["partition"] = centre.answers["partition"].replace("YES", f"YES OverSubscribe={setting}")
+    assert SlurmExecutor(site_from(site_text(ClusterFacts()))).count_tasks(Resources(), 900) == num_tasks
+
+
+@pytest.mark.parametrize("nodes", ["", "cpu|32|256000|(null)|100|x\ncpu|128|512000|(null)|10|y"])
+def test_a_gang_is_not_refused_for_nodes_that_it_may_not_need(centre, nodes):
+    centre.answers = {"partition": "PartitionName=cpu Default=YES MaxNodes=1", NODE_TYPES: nodes}
+    assert check("partition: cpu", tasks=64) == []
+    with pytest.raises(SubmissionError, match="2 nodes"):
+        check("partition: cpu", tasks=64, tasks_per_node=32)
+
+
+@pytest.mark.parametrize(
+    "limit", [{"maxtresmins": "cpu=2000"}, {"grptresrunmins": "billing=2000"}, {"maxtres": "billing=33"}]
+)
+def test_pools_keep_within_the_limits_of_a_job(centre, detach, limit):
+    limit_qos(centre, maxjobspu="10", **limit)
+    detach("account: lab-cpu", WIDE)
+    assert [centre.queue[0][key] for key in ("nodes", "cpus-per-task", "time")] == ["1", "33", "60"]
+
+
+@pytest.mark.parametrize(("minutes", "is_shared"), [(60, False), (6000, True)])
+def test_shared_allocations_keep_within_the_limits_of_a_job(centre, detach, minutes, is_shared):
+    limit_qos(centre, maxtresmins=f"cpu={minutes}")
+    detach("{account: lab-cpu, share_allocations: always}", job(), job("count", ("clean",)))
+    assert ("shared" in centre.queue[0]["job-name"]) == is_shared
+
+
+def test_another_partition_has_its_own_nodes(centre):
+    centre.answers[NODE_TYPES] += "shared|128|4000000|(null)|2|x\n"
+    site = site_text(ClusterFacts()) + "sections: {big: {partition: shared}, same: {partition: cpu}}"
+    assert check(site, memory_bytes=10**12, section="big") == []
+    with pytest.raises(SubmissionError, match="correct memory_bytes_per_node"):
+        check(site, memory_bytes=10**12, section="same")
+    assert not site_from("{whole_nodes: true, controllers: {partition: shared}}").for_controller().whole_nodes
+
+
+@pytest.mark.parametrize(("minutes", "num_warnings"), [(60, 1), (10**6, 0)])
+def test_the_whole_run_is_compared_with_the_hours_left(centre, tmp_path, minutes, num_warnings):
+    limit_qos(centre, grptresmins=f"cpu={minutes}")
+    executor = SlurmExecutor(site_from("account: lab-cpu"))
+    wide = recipe(*(replace(WIDE, name=name) for name in "abcde"))
+    warnings = admit_run(wide, str(tmp_path), executor, "process", detach=False)
+    assert ["the run needs about" in each for each in warnings] == [True] * num_warnings
+    previews = preview_recipe(wide, str(tmp_path), executor)
+    assert list(summarize_plan(wide, previews, {}, executor, str(tmp_path)).warnings) == warnings
+
+
+@pytest.mark.parametrize("query", ["partition", NODE_TYPES])
+def test_a_query_that_times_out_does_not_turn_packing_off(centre, detach, monkeypatch, query):
+    centre.config["SelectType"] = "select/linear"
+    errors = ["Socket timed out on send/recv operation"]
+
+    def run(words, **_):
+        if query in words and errors:
+            return subprocess.CompletedProcess(words, 1, "", errors.pop())
+        return centre.run(words)
+
+    monkeypatch.setattr(client.subprocess, "run", run)
+    detach("{account: lab-cpu, poll_seconds: 0.01}", WIDE)
+    assert (errors, centre.queue[0]["cpus-per-task"]) == ([], "128")
+
+
+def test_packing_and_quotes_follow_the_partition_of_the_shell(centre, monkeypatch, tmp_path):
+    monkeypatch.setenv("SBATCH_PARTITION", "gpu")
+    [preview] = preview_recipe(recipe(job()), str(tmp_path), SlurmExecutor(site_from("whole_nodes: true")))
+    assert (flags_in(preview.scripts[0])["cpus-per-task"], preview.quotes[0].tres["cpu"]) == ("64", 64)
 
 
 def test_the_probe_says_what_is_hidden(centre):

@@ -109,7 +109,8 @@ def test_the_group_limits_of_all_parents_apply(slurm):
     )
     slurm.text["normal"] = "GrpTRESMins=cpu=N(5),gres/gpu=70(30)"
     limits = ClusterFacts().user_limits()
-    assert (limits.tres_per_job, limits.minutes_left) == ({"node": 3}, {"cpu": 100, "gres/gpu": 40})
+    left = {each.tres: each.left for each in sorted(limits.select("budget"), key=lambda each: -each.left)}
+    assert (limits.tres_per_job, left) == ({"node": 3}, {"cpu": 100, "gres/gpu": 40})
     slurm.qos["normal"] = {"limitfactor": "2.000000"}
     assert ClusterFacts().user_limits().tres_per_job == {"node": 6}
 

@@ -17,9 +17,9 @@ from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, SubmissionError, TokenmillError
 from tokenmill.executors.backends.slurm.billing.quotes import record_controller_start, record_quotes
 from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit
+from tokenmill.executors.backends.slurm.headers import read_headers, read_token
 from tokenmill.executors.backends.slurm.obstacles.retry import submit_with_retries
 from tokenmill.executors.backends.slurm.placement.clusters import current_cluster
-from tokenmill.executors.backends.slurm.policy.requests import read_headers
 from tokenmill.executors.backends.slurm.policy.run_policy import RunPolicy
 from tokenmill.executors.backends.slurm.policy.user_limits import seconds_of
 from tokenmill.executors.backends.slurm.script import (
@@ -252,7 +252,7 @@ def with_standby(run_url: str, kind: str, executor: _Submitter, job_id: str) -> 
 
 def _read_own_seconds(run_url: str) -> int:
     """Return the time limit that this controller job has asked for."""
-    token = variable("SLURM_JOB_NAME").rpartition("-")[0].rpartition("-")[2]
+    token = read_token(variable("SLURM_JOB_NAME"))
     path = storage.local_path(storage.join(run_url, "controllers")) / token / "controller.sbatch"
     try:
         seconds = seconds_of(read_headers(path.read_text(encoding="utf-8"))[0].get("time", ""))
@@ -301,7 +301,7 @@ def _report_replacement(run_url: str, job_id: str) -> None:
 def _count_recent_standbys(run_url: str) -> int:
     """Number of standbys that had to start within the last hour, by their logs."""
     root = storage.local_path(storage.join(run_url, "controllers"))
-    tokens = [each["name"].split("-")[-2] for each in _intents(run_url) if each.get("is_standby")]
+    tokens = [read_token(each["name"]) for each in _intents(run_url) if each.get("is_standby")]
     ages = [
         storage.age_seconds(str(log), run_url) for token in tokens for log in (root / token).glob("*.out")
     ]

@@ -107,7 +107,7 @@ class SlurmExecutor(SlurmQueue):
     def _cluster(self) -> ClusterFacts:
         return self._facts[current_cluster()]
 
-    @cached_property
+    @property
     def fitted_site(self) -> Site:
         """The site, with the flags that its cluster needs."""
         with on_cluster(find_route(Resources(), self.site)):
@@ -224,9 +224,10 @@ class SlurmExecutor(SlurmQueue):
     def limits(self) -> list[str]:
         """Limits on submissions, each with its source."""
         size, source = self._array_limit
+        tasks = f"{self.site.max_array_tasks:,} tasks in a launch of a job"
+        note = "" if self.site.max_tasks else " (the default, which packed workers may exceed)"
         return [
-            f"at most {self.site.max_tasks:,} tasks in a launch of a job: max_tasks of site {self.site.name}"
-            "; of a job with pools of workers, so many nodes",
+            f"at most {tasks}: max_tasks of site {self.site.name}{note}",
             f"at most {size:,} tasks in an array: {source}",
         ]
 
@@ -243,7 +244,7 @@ class SlurmExecutor(SlurmQueue):
 
     def num_tasks(self, wanted: int) -> int:
         """At most the site's limit."""
-        return min(wanted, self.site.max_tasks)
+        return min(wanted, self.site.max_array_tasks)
 
     @on_its_cluster
     def count_tasks(self, resources: Resources, num_shards: int) -> int:
@@ -262,7 +263,7 @@ class SlurmExecutor(SlurmQueue):
 
     def free_slots(self) -> int:
         """As many as the site allows: SLURM queues what cannot start."""
-        return self.site.max_tasks
+        return self.site.max_array_tasks
 
     def scripts(self, launch: Launch) -> list[tuple[LaunchChunk, str]]:
         """Every chunk with its batch script."""
@@ -331,6 +332,7 @@ class SlurmExecutor(SlurmQueue):
         if launch.after and launch.folder.url in self._deferred:
             raise QueueFullError("the job is queued when its parents are complete", where=launch.folder.url)
         packing = self.packing(launch)
+        self._cluster.require_answers()
         if packing is None and launch.folder.job.layout == "array":  # it may have been sized for pools
             launch = replace(launch, num_tasks=self.num_tasks(launch.num_tasks))
         chunks, job_id = chunks_of(launch, self.max_array_size, packing), ""

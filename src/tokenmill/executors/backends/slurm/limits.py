@@ -13,11 +13,13 @@ from dataclasses import dataclass, replace
 
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import read_config, run_client
+from tokenmill.executors.backends.slurm.headers import read_place
 from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
 from tokenmill.executors.backends.slurm.policy.user_limits import (
     QOS_COLUMNS,
     UserLimits,
     find_associations,
+    find_default_qos,
     parse_records,
     resolve_limits,
     seconds_of,
@@ -27,6 +29,7 @@ from tokenmill.executors.failures import memory_cap, time_cap
 from tokenmill.executors.job import GangPart, Resources
 from tokenmill.executors.sites.flags import MEMORY
 from tokenmill.executors.sites.site import Site
+from tokenmill.executors.submissions import warn_once
 
 __all__ = ["MEGABYTE", "ClusterFacts", "Fields", "PartitionLimits", "count_gpus"]
 
@@ -63,13 +66,6 @@ def _number(text: str) -> float:
     return int(text) or math.inf if text.isdigit() else math.inf
 
 
-def _lines(*command: str) -> list[str]:
-    try:
-        return run_client(command).splitlines()
-    except SubmissionError:  # no accounting, no such program, or private data
-        return []
-
-
 def _rows(names: str, lines: Iterable[str]) -> list[Fields]:
     keys = names.split(",")
     return [
@@ -80,6 +76,33 @@ def _rows(names: str, lines: Iterable[str]) -> list[Fields]:
 class ClusterFacts:
     """Cached queries of a cluster's configuration."""
 
+    def __init__(self) -> None:
+        self._unanswered: dict[str, SubmissionError] = {}
+
+    def _ask(self, fact: str, *command: str) -> list[str]:
+        """Return the lines of a query for the cached property ``fact``; none if it fails."""
+        try:
+            return run_client(command).splitlines()
+        except SubmissionError as error:  # also: no accounting, no such program, or private data
+            if error.tag == "no_answer":
+                self._unanswered[fact] = error
+            return []
+
+    def require_answers(self) -> None:
+        """Before a submission, forget the facts that are empty for lack of an answer, to ask for them again.
+
+        Raises:
+            SubmissionError: partitions or nodes are among them, so each task might be given a whole node.
+        """
+        errors, self._unanswered = self._unanswered, {}
+        for fact in errors:
+            vars(self).pop(fact, None)
+        for fact, error in errors.items():
+            if fact in ("partitions", "nodes", "node_types"):
+                _ = self.config  # a cluster that has never answered is not waited for
+                raise SubmissionError(error.what, got=error.got, tag="may_pass")
+            warn_once(f"a job is submitted without knowing all of the cluster's limits: {error.what}")
+
     @functools.cached_property
     def config(self) -> Fields:
         """``scontrol show config``; raises SubmissionError if the cluster does not answer."""
@@ -88,21 +111,30 @@ class ClusterFacts:
     @functools.cached_property
     def partitions(self) -> dict[str, Fields]:
         """Name -> settings, hidden partitions included."""
-        lines = _lines("scontrol", "--all", "--oneliner", "show", "partition")
+        lines = self._ask("partitions", "scontrol", "--all", "--oneliner", "show", "partition")
         rows = [dict(re.findall(r"(\w+)=(\S*)", line)) for line in lines]
         return {each["PartitionName"]: each for each in rows if "PartitionName" in each}
 
     @functools.cached_property
     def nodes(self) -> list[Fields]:
         """Node types: partition, cpus, memory in MiB, gres."""
-        lines = _lines("sinfo", "--all", "--exact", "--noheader", "--format=%R|%c|%m|%G")
+        lines = self._ask("nodes", "sinfo", "--all", "--exact", "--noheader", "--format=%R|%c|%m|%G")
         return _rows("partition,cpus,memory,gres", lines)
 
     @functools.cached_property
     def node_types(self) -> list[Fields]:
         """As ``nodes``, with the count and the features of each type."""
-        lines = _lines("sinfo", "--all", "--exact", "--noheader", "--format=%R|%c|%m|%G|%D|%f")
+        lines = self._ask(
+            "node_types", "sinfo", "--all", "--exact", "--noheader", "--format=%R|%c|%m|%G|%D|%f"
+        )
         return _rows("partition,cpus,memory,gres,count,features", lines)
+
+    @functools.cached_property
+    def node_settings(self) -> list[Fields]:
+        """The distinct settings of nodes about threads, and about what is reserved for the system."""
+        lines = self._ask("node_settings", "scontrol", "--all", "--oneliner", "show", "node")
+        setting = re.compile(r"\b(CPUTot|CPUEfctv|ThreadsPerCore|MemSpecLimit|Partitions)=(\S+)")
+        return [dict(pairs) for pairs in {tuple(setting.findall(line)) for line in lines}]
 
     @functools.cached_property
     def associations(self) -> list[Fields]:
@@ -110,23 +142,27 @@ class ClusterFacts:
         where = [f"user={getpass.getuser()}"]
         if name := self.config.get("ClusterName"):  # one database may serve several clusters
             where.append(f"cluster={name}")
-        return self._sacctmgr("account,partition,qos,defaultqos,maxsubmit,maxwall", "assoc", *where)
+        return self._sacctmgr(
+            "associations", "account,partition,qos,defaultqos,maxsubmit,maxwall", "assoc", *where
+        )
 
     @functools.cached_property
     def qualities(self) -> dict[str, Fields]:
         """Name of a QOS -> its limits."""
-        return {each["name"]: each for each in self._sacctmgr(",".join(QOS_COLUMNS), "qos")}
+        return {each["name"]: each for each in self._sacctmgr("qualities", ",".join(QOS_COLUMNS), "qos")}
 
     @functools.cached_property
     def usage(self) -> list[Fields]:
         """Limits and usage of each QOS, each account and this user's associations, as slurmctld has them."""
         where = [f"users={getpass.getuser()}", "flags=assoc,qos"]
-        return parse_records(_lines("scontrol", "--oneliner", "show", "assoc_mgr", *where))
+        return parse_records(self._ask("usage", "scontrol", "--oneliner", "show", "assoc_mgr", *where))
 
-    def _sacctmgr(self, names: str, *what: str) -> list[Fields]:
+    def _sacctmgr(self, fact: str, names: str, *what: str) -> list[Fields]:
         if self.config.get("AccountingStorageEnforce", "none") == "none":
             return []
-        return _rows(names, _lines("sacctmgr", "--noheader", "--parsable2", "show", *what, f"format={names}"))
+        return _rows(
+            names, self._ask(fact, "sacctmgr", "--noheader", "--parsable2", "show", *what, f"format={names}")
+        )
 
     @property
     def default_partition(self) -> str:
@@ -155,13 +191,15 @@ class ClusterFacts:
         if not re.search("limits|safe|all", self.config.get("AccountingStorageEnforce", "")):
             return resolve_limits(partition, {}, {}, {})
         associations = find_associations(self.associations, self.usage, name, account)
-        own = next(iter(associations.values()), {})
-        allowed = own.get("qos", "")
-        # Without a default, SLURM takes the only QOS that is allowed, or else "normal".
-        qos = qos or own.get("defaultqos") or ("normal" if "," in allowed else allowed)
+        qos = qos or self.default_qos(name, account)
         return resolve_limits(
             partition, self._qos(partition.get("QoS", "")), self._qos(qos.lower()), associations
         )
+
+    def default_qos(self, partition: str, account: str) -> str:
+        """Return the QOS of a job that names none; empty if SLURM shows no association for it."""
+        associations = find_associations(self.associations, self.usage, partition, account)
+        return find_default_qos(next(iter(associations.values()), {}))
 
     def _qos(self, name: str) -> Fields:
         if name not in self.qualities:
@@ -199,8 +237,7 @@ class ClusterFacts:
 
 
 def _limits(part: GangPart, site: Site, cluster: ClusterFacts) -> PartitionLimits:
-    flags = part_flags({}, part, site)
-    return cluster.limits(*(str(flags.get(name, "")) for name in ("partition", "account", "qos")))
+    return cluster.limits(*read_place(part_flags({}, part, site)))
 
 
 def _placed_parts(resources: Resources, site: Site) -> list[tuple[GangPart, Site]]:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from tokenmill import storage
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import run_client
+from tokenmill.executors.backends.slurm.headers import read_token
 from tokenmill.executors.backends.slurm.obstacles.history import read_request
 from tokenmill.executors.backends.slurm.packing.arithmetic import read_packing
 from tokenmill.executors.backends.slurm.queue_view import jobs_command, query_queues
@@ -70,8 +71,8 @@ def query_pending(launches: Sequence[Launch]) -> dict[tuple[str, str], int] | No
     counts: Counter[tuple[str, str]] = Counter()
     for line in lines:
         name, _, reason = line.strip().partition("|")
-        if name.startswith(NAME_PREFIX + "-") and name.split("-")[-2] in tokens:
-            counts[name.split("-")[-2], reason] += 1
+        if name.startswith(NAME_PREFIX + "-") and read_token(name) in tokens:
+            counts[read_token(name), reason] += 1
     for launch in launches:
         if packing := read_packing(launch.folder.intent(launch.token)):
             num_unused = max(0, packing.num_workers - launch.num_tasks)  # in the last job, which starts last

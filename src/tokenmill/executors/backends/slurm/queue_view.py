@@ -13,6 +13,7 @@ from functools import cached_property
 
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import OWN_JOBS, read_config, run_client
+from tokenmill.executors.backends.slurm.headers import read_token
 from tokenmill.executors.backends.slurm.placement.clusters import (
     on_cluster,
 )
@@ -90,7 +91,7 @@ class QueueView:
         for line in lines:
             fields = line.strip().split("|", 5)
             if len(fields) == len(QueuedJob._fields) and fields[0].startswith("tokenmill-"):
-                jobs[fields[0].split("-")[-2]].append(QueuedJob(*fields))
+                jobs[read_token(fields[0])].append(QueuedJob(*fields))
         steps = [each for each in self.submissions.values() if each.allocation in jobs]
         return dict(jobs) | {each.token: jobs[each.allocation] for each in steps}
 

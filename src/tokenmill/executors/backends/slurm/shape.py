@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from tokenmill.errors import ConfigError
+from tokenmill.executors.backends.slurm.headers import shell_default
 from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, Fields, count_gpus
 from tokenmill.executors.backends.slurm.script import part_flags, part_sites, parts_of, sets_shape
 from tokenmill.executors.job import Resources
@@ -88,7 +89,7 @@ def find_partitions(resources: Resources, site: Site, cluster: ClusterFacts) -> 
     """Return the partitions, separated by commas, in which the tasks with these resources may run."""
     sites = part_sites(parts_of(resources), site, resources.section)
     named = (str(each.flags.get("partition", each.partition) or "") for each in sites)
-    return ",".join(name or cluster.default_partition for name in named)
+    return ",".join(name or shell_default("partition") or cluster.default_partition for name in named)
 
 
 def _ranks_per_node(resources: Resources, site: Site, cluster: ClusterFacts) -> int:

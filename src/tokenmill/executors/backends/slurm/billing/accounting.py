@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from tokenmill.executors.backends.slurm.client import run_client
+from tokenmill.executors.backends.slurm.headers import read_token
 from tokenmill.executors.sites.billing import AccountedJobs, AccountedTime
 
 __all__: list[str] = []
@@ -52,7 +53,7 @@ class SlurmAccounting:
                 if len(fields) != len(_SacctLine._fields):
                     continue
                 line = _SacctLine(*fields)
-                token = line.name.rpartition("-")[0].rpartition("-")[2]
+                token = read_token(line.name)
                 if token in job_ids and line.seconds.isdigit():  # ids are reused, and tokens are not
                     lines[token].append(line)
         return {token: _add_up(own, job_ids[token]) for token, own in lines.items()}

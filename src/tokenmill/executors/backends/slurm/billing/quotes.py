@@ -15,9 +15,10 @@ from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import SubmissionError, TokenmillError
 from tokenmill.executors.backends.slurm.billing.accounting import SlurmAccounting
+from tokenmill.executors.backends.slurm.headers import read_headers, read_token
 from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, count_gpus
 from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
-from tokenmill.executors.backends.slurm.packing.nodes import node_size
+from tokenmill.executors.backends.slurm.packing.nodes import count_nodes, node_size
 from tokenmill.executors.backends.slurm.script import parts_of
 from tokenmill.executors.job import Resources
 from tokenmill.executors.sites.billing import (
@@ -35,14 +36,17 @@ from tokenmill.executors.submissions import STATUS_SECONDS, warn_once
 
 __all__: list[str] = []
 
-_FLAG = re.compile(r"^#SBATCH --([\w-]+)(?:='?(.*?)'?)?$", re.MULTILINE)
 
+def quote_script(
+    script: str, resources: Resources | None, site: Site, cluster: ClusterFacts, *, is_least: bool = False
+) -> list[Quote]:
+    """Return a quote for each component of the script of a job with these resources; None: a controller.
 
-def quote_script(script: str, resources: Resources | None, site: Site, cluster: ClusterFacts) -> list[Quote]:
-    """Return a quote for each component of the script of a job with these resources; None: a controller."""
-    headers = [dict(_FLAG.findall(text)) for text in script.split("\n#SBATCH hetjob\n")]
+    Where SLURM chooses the nodes, a quote is for the likeliest ones, or with ``is_least`` a lower bound.
+    """
+    headers = read_headers(script)
     if resources is None:
-        return [_quote(headers[0], Resources(), site.for_controller(), cluster)]
+        return [_quote(headers[0], Resources(), site.for_controller(), cluster, is_least=is_least)]
     parts = parts_of(resources)
     if len(headers) < len(parts):  # all parts run on the same kind of node
         parts = (max(parts, key=lambda part: part.gpus),)
@@ -50,7 +54,7 @@ def quote_script(script: str, resources: Resources | None, site: Site, cluster: 
     for flags, part in zip(headers, parts, strict=True):
         task = Resources(cpus=part.cpus, gpus=part.gpus, memory_bytes=part.memory_bytes)
         flat = site.for_kind(has_gpus=part.gpus > 0, section=resources.section)
-        quotes.append(_quote(flags, task, flat, cluster))
+        quotes.append(_quote(flags, task, flat, cluster, is_least=is_least))
     return quotes
 
 
@@ -62,14 +66,16 @@ def record_quotes(folder_url: str, quotes: Sequence[Quote]) -> None:
 
 def record_controller_start(run_url: str) -> None:
     """Mark the start of this controller job, by which its time is estimated if there is no accounting."""
-    token = variable("SLURM_JOB_NAME").rpartition("-")[0].rpartition("-")[2]
+    token = read_token(variable("SLURM_JOB_NAME"))
     url = storage.join(run_url, "controllers", token)
     with contextlib.suppress(TokenmillError, OSError):  # the driver reports an outage of the storage
         if storage.exists(storage.join(url, QUOTE_JSON)):
             storage.publish_once(storage.join(url, STARTED_JSON), storage.dump_json({"token": token}))
 
 
-def _quote(flags: Mapping[str, str], task: Resources, site: Site, cluster: ClusterFacts) -> Quote:
+def _quote(
+    flags: Mapping[str, str], task: Resources, site: Site, cluster: ClusterFacts, *, is_least: bool
+) -> Quote:
     partition = (flags.get("partition") or cluster.default_partition).partition(",")[0]
     site = replace(site, partition=partition, constraint=flags.get("constraint", ""))
     node = node_size(site, cluster, task)
@@ -79,17 +85,17 @@ def _quote(flags: Mapping[str, str], task: Resources, site: Site, cluster: Clust
         warn_once(
             f"costs are too low: site {site.name} gives whole nodes of unknown size; set cores_per_node"
         )
-    tres = _allocate(flags, node, task)
-    if site.gpu_type:
-        tres[f"{GPU}:{site.gpu_type.lower()}"] = tres[GPU]
+    if is_least:
+        tres = _allocate_least(flags, [node, *count_nodes(site, cluster, task)], task)
+    else:
+        tres = _allocate(flags, node, task)
+    tres = with_billing(tres, partition, site, cluster)
+    tres["billing"] = int(tres["billing"])  # SLURM truncates it
     config = cluster.config if cluster.partitions else {}  # a dry run may be away from the cluster
-    priority_flags = config.get("PriorityFlags", "")
-    weights = parse_weights(split_pairs(cluster.partitions.get(partition, {}).get("TRESBillingWeights", "")))
-    tres["billing"] = int(weigh(tres, weights, priority_flags))  # SLURM truncates it
     account = flags.get("account", "")
     usage_factor = 1.0
     if "slurmdbd" in config.get("AccountingStorageType", ""):
-        qos = flags.get("qos") or _find_default_qos(cluster, account, partition)
+        qos = flags.get("qos") or cluster.default_qos(partition, account) or "normal"
         usage_factor = _read_usage_factors(cluster).get(qos, 1.0)
     last_index = re.match(r"0-(\d+)", flags.get("array", ""))
     return Quote(
@@ -97,7 +103,7 @@ def _quote(flags: Mapping[str, str], task: Resources, site: Site, cluster: Clust
         num_jobs=int(last_index[1]) + 1 if last_index else 1,
         account=account,
         site_weights=parse_weights(site.billing_weights),
-        priority_flags=priority_flags,
+        priority_flags=config.get("PriorityFlags", ""),
         usage_factor=usage_factor,
         has_gpu_accounting=GPU in config.get("AccountingStorageTRES", "").split(","),
     )
@@ -130,11 +136,27 @@ def _allocate(flags: Mapping[str, str], node: NodeSize, task: Resources) -> dict
     return {"cpu": cpus, "mem": megabytes, "node": num_nodes, GPU: gpus}
 
 
-def _find_default_qos(cluster: ClusterFacts, account: str, partition: str) -> str:
-    for each in cluster.associations:
-        if account in ("", each["account"]) and each["partition"] in ("", partition):
-            return each["defaultqos"] or ("normal" if "," in each["qos"] else each["qos"])
-    return "normal"
+def _allocate_least(flags: Mapping[str, str], nodes: Sequence[NodeSize], task: Resources) -> dict[str, float]:
+    """Return the least of each TRES that a job gets on any type of nodes; the first type is the likeliest."""
+    if "mem-per-cpu" not in flags:  # SLURM does not know a task's memory
+        task = replace(task, memory_bytes=0)
+    options = []
+    for node in [each for each in nodes if each.count_workers(task)] or nodes[:1]:
+        is_unknown = not node.cores or (task.gpus and not node.gpus)
+        shape = {"nodes": "1"} if is_unknown and "ntasks-per-node" not in flags else {}
+        options.append(_allocate({**shape, **flags}, replace(node, is_whole=nodes[0].is_whole), task))
+    return {name: min(each[name] for each in options) for name in options[0]}
+
+
+def with_billing(
+    tres: dict[str, float], partition: str, site: Site, cluster: ClusterFacts
+) -> dict[str, float]:
+    """Return the TRES with those that SLURM derives from them: GPUs of the site's type, and ``billing``."""
+    if site.gpu_type:
+        tres = tres | {f"{GPU}:{site.gpu_type.lower()}": tres[GPU]}
+    priority_flags = cluster.config.get("PriorityFlags", "") if cluster.partitions else ""
+    weights = parse_weights(split_pairs(cluster.partitions.get(partition, {}).get("TRESBillingWeights", "")))
+    return tres | {"billing": weigh(tres, weights, priority_flags)}
 
 
 @functools.lru_cache(maxsize=8)

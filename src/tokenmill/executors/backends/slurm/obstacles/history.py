@@ -6,6 +6,8 @@ The evidence is in the folders of a job's launches, or of a run's controllers: s
 import re
 from pathlib import Path
 
+from tokenmill.executors.backends.slurm.headers import parse_headers
+
 __all__: list[str] = []
 
 _INCIDENTAL = (
@@ -43,7 +45,7 @@ def read_request(script: Path) -> list[tuple[str, str]]:
         text = script.read_text(encoding="utf-8")
     except FileNotFoundError:
         return []
-    flags = re.findall(r"^#SBATCH --([\w-]+)=?(.*)$", text, re.MULTILINE)
+    flags = [flag for header in parse_headers(text) for flag in header.items()]
     return [(name, value) for name, value in flags if name not in _INCIDENTAL]
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill.executors.job import Resources
+from tokenmill.executors.sites.site import DEFAULT_MAX_TASKS
 
 __all__: list[str] = []
 
@@ -121,8 +122,8 @@ class PackingRules:
     node: NodeSize
     is_forced: bool = False
     """Whether to pack also where nodes are shared and jobs are plenty."""
-    max_tasks: int = 1000
-    """The site's limit on array tasks. Each can take a node, so a packed launch has at most so many nodes."""
+    max_tasks: int | None = None
+    """The site's limit on workers, if it states one."""
     max_running: float = math.inf
     """Jobs that the user may run."""
     max_queued: float = math.inf
@@ -131,13 +132,17 @@ class PackingRules:
     """Nodes that the user can fill at once."""
     max_nodes_per_job: float = math.inf
 
+    @property
+    def _max_array_tasks(self) -> int:
+        """Each could take a node, so a packed launch has at most so many nodes too."""
+        return self.max_tasks or DEFAULT_MAX_TASKS
+
     def count_tasks(self, resources: Resources, num_shards: int) -> int:
         """Return the number of workers to launch for some shards."""
         wanted = resources.tasks_for(num_shards)
         if not self._is_worth_packing(resources, wanted):
-            return min(wanted, self.max_tasks)
-        if not resources.tasks:
-            wanted = min(wanted, max(MAX_DEFAULT_WORKERS, self.max_tasks))
+            return min(wanted, self._max_array_tasks)
+        wanted = min(wanted, self.max_tasks or resources.tasks or MAX_DEFAULT_WORKERS)
         capacity = self.node.count_workers(resources)
         is_wasteful = capacity < wanted < _MIN_FILL_SHARE * capacity * math.ceil(wanted / capacity)
         if self.node.is_whole and is_wasteful and wanted < num_shards and not resources.max_shards:
@@ -147,7 +152,7 @@ class PackingRules:
     def pack(self, resources: Resources, num_workers: int) -> Packing | None:
         """Return the packing of a launch; None if each worker is to be a SLURM job."""
         fits = self.node.cores and self.node.count_workers(resources)
-        if (fits and num_workers > self.max_tasks) or self._is_worth_packing(resources, num_workers):
+        if (fits and num_workers > self._max_array_tasks) or self._is_worth_packing(resources, num_workers):
             return self._divide(resources, num_workers)
         return None
 
@@ -157,14 +162,13 @@ class PackingRules:
             return False
         if self.is_forced or self.node.is_whole:
             return True
-        if self.max_tasks <= count_job_slots(self.max_running, self.max_queued):
-            return False  # the site's own limit comes first
-        return num_workers > max(1, min(self.max_running, self.max_queued) - _CONTROLLER_JOBS)
+        num_jobs = min(num_workers, self._max_array_tasks)
+        return num_jobs > max(1, min(self.max_running, self.max_queued) - _CONTROLLER_JOBS)
 
     def _divide(self, resources: Resources, num_workers: int) -> Packing:
         capacity = self.node.count_workers(resources)
-        slots = min(self.max_tasks, count_job_slots(self.max_running, self.max_queued))
-        num_workers = int(min(num_workers, capacity * min(self.max_nodes, self.max_tasks)))
+        slots = min(self._max_array_tasks, count_job_slots(self.max_running, self.max_queued))
+        num_workers = int(min(num_workers, capacity * min(self.max_nodes, self._max_array_tasks)))
         if not (self.node.is_whole or self.is_forced):
             # A part of a shared node is free long before all of it is.
             capacity = min(capacity, math.ceil(num_workers / slots))

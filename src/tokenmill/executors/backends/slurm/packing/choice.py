@@ -1,10 +1,12 @@
 """The packing of a launch on a given cluster, and what each of its pools asks for."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from tokenmill.errors import SubmissionError
+from tokenmill.executors.backends.slurm.billing.quotes import with_billing
+from tokenmill.executors.backends.slurm.headers import read_place
 from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, bounded, count_gpus, fitted
 from tokenmill.executors.backends.slurm.packing.arithmetic import (
     NodeSize,
@@ -28,10 +30,10 @@ __all__: list[str] = []
 
 
 def count_tasks(site: Site, cluster: ClusterFacts, resources: Resources, num_shards: int) -> int:
-    """Return the workers of an array's launch, which may exceed ``max_tasks`` if they are packed."""
+    """Return the workers of an array's launch, which exceed its SLURM jobs if they are packed."""
     wanted = resources.tasks_for(num_shards)
     if wanted <= 1 or site.for_job(resources).packing == "never":
-        return min(wanted, site.max_tasks)
+        return min(wanted, site.max_array_tasks)
     cluster = _if_answering(cluster)
     return find_rules(site, cluster, resources).count_tasks(
         _size_worker(site, cluster, resources), num_shards
@@ -99,8 +101,7 @@ def with_pool(chunk: LaunchChunk, resources: Resources, site: Site, cluster: Clu
 def find_rules(site: Site, cluster: ClusterFacts, resources: Resources) -> PackingRules:
     """Return the rules for packing a job, from its section of the site and the user's limits."""
     site = site.for_job(resources)
-    flags = part_flags({}, parts_of(resources)[0], site)
-    place = [str(flags.get(name, "")) for name in ("partition", "account", "qos")]
+    place = read_place(part_flags({}, parts_of(resources)[0], site))
     user = cluster.user_limits(*place)
     rules = PackingRules(
         node=node_size(site, cluster, resources),
@@ -121,9 +122,12 @@ def find_rules(site: Site, cluster: ClusterFacts, resources: Resources) -> Packi
     if memory.has_memory:
         node = _shrink(node, {"mem": max_bytes / MEGABYTE})
     num_nodes = count_nodes(site, cluster, resources).total() or math.inf
-    used = node if resources.gpus else replace(node, gpus=0)
+    worker = _size_worker(site, cluster, resources)
+    allowed = user.tres_for(worker.time_seconds)
+    partition = (place[0] or cluster.default_partition).partition(",")[0]
+    node, used = _fit_pool(node, worker, allowed, lambda tres: with_billing(tres, partition, site, cluster))
     # A job that needs most of a partition would wait for every node that is down or has a long job.
-    per_job = min(_count_allowed_nodes(used, user.tres_per_job), num_nodes / 2)
+    per_job = min(_count_allowed_nodes(used, allowed), num_nodes / 2)
     return replace(
         rules,
         node=node,
@@ -159,9 +163,30 @@ def _shrink(node: NodeSize, tres: Mapping[str, float]) -> NodeSize:
     )
 
 
-def _count_allowed_nodes(node: NodeSize, tres: Mapping[str, float]) -> float:
-    sizes = {"node": 1, "cpu": node.cores, "mem": node.memory_bytes / MEGABYTE, GPU: node.gpus}
-    return min(tres.get(name, math.inf) / size for name, size in sizes.items() if size)
+def _fit_pool(
+    node: NodeSize,
+    worker: Resources,
+    allowed: Mapping[str, float],
+    add_billing: Callable[[dict[str, float]], dict[str, float]],
+) -> tuple[NodeSize, dict[str, float]]:
+    """Return the part of a node whose pool keeps within the TRES allowed to a job, and that pool's TRES."""
+
+    def count_tres(cores: int, memory_bytes: int, gpus: int) -> dict[str, float]:
+        return add_billing({"node": 1, "cpu": cores, "mem": memory_bytes / MEGABYTE, GPU: gpus})
+
+    if node.is_whole:  # fewer workers would not make it count for less
+        return node, count_tres(node.cores, node.memory_bytes, node.gpus)
+    cores = max(1, worker.cpus)
+    while True:
+        count = node.count_workers(worker)
+        used = count_tres(count * cores, count * worker.memory_bytes, count * worker.gpus)
+        if count <= 1 or _count_allowed_nodes(used, allowed) >= 1:
+            return node, used
+        node = replace(node, cores=(count - 1) * cores)
+
+
+def _count_allowed_nodes(used: Mapping[str, float], allowed: Mapping[str, float]) -> float:
+    return min(allowed.get(name, math.inf) / amount for name, amount in used.items() if amount)
 
 
 def _round_down(num_nodes: float) -> float:
@@ -169,7 +194,7 @@ def _round_down(num_nodes: float) -> float:
 
 
 def _if_answering(cluster: ClusterFacts) -> ClusterFacts:
-    """Return the facts, or blank ones while SLURM is away, whose empty answers they would otherwise keep."""
+    """Return the facts, or blank ones while SLURM is away, since sizing a launch must not fail."""
     try:
         _ = cluster.config
     except SubmissionError:

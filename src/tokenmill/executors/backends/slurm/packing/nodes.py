@@ -1,12 +1,9 @@
 """The size of the nodes on which a job runs, and whether they are given whole."""
 
-import functools
 import re
 from collections import Counter
 from dataclasses import replace
 
-from tokenmill.errors import SubmissionError
-from tokenmill.executors.backends.slurm.client import run_client
 from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, Fields, count_gpus
 from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
 from tokenmill.executors.backends.slurm.script import part_flags, parts_of
@@ -59,7 +56,7 @@ def without_reserved(size: NodeSize, site: Site, cluster: ClusterFacts, resource
     limits = [cluster.partitions.get(name, {}).get("MaxCPUsPerNode", "") for name in partitions]
     cores = min([size.cores, *(int(limit) for limit in limits if limit.isdigit())])
     reserved_bytes = 0
-    for node in _query_nodes(cluster):
+    for node in cluster.node_settings:
         is_alike = site.cores_per_node or node.get("CPUTot") == str(size.cores)
         if is_alike and partitions.intersection(node.get("Partitions", "").split(",")):
             threads = int(node.get("ThreadsPerCore", 1)) if has_one_thread else 1
@@ -67,17 +64,6 @@ def without_reserved(size: NodeSize, site: Site, cluster: ClusterFacts, resource
             reserved_bytes = max(reserved_bytes, int(node.get("MemSpecLimit", 0)) * MEGABYTE)
     memory_bytes = site.memory_bytes_per_node or max(0, size.memory_bytes - reserved_bytes)
     return replace(size, cores=site.cores_per_node or cores, memory_bytes=memory_bytes)
-
-
-@functools.lru_cache(maxsize=8)
-def _query_nodes(cluster: ClusterFacts) -> list[Fields]:
-    """Return the distinct settings of nodes; they are asked once for a cluster's facts."""
-    try:
-        answer = run_client(["scontrol", "--all", "--oneliner", "show", "node"])
-    except SubmissionError:  # private data
-        return []
-    setting = re.compile(r"\b(CPUTot|CPUEfctv|ThreadsPerCore|MemSpecLimit|Partitions)=(\S+)")
-    return [dict(pairs) for pairs in {tuple(setting.findall(line)) for line in answer.splitlines()}]
 
 
 def _read_size(node: Fields, site: Site) -> NodeSize:

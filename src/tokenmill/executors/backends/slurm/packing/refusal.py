@@ -10,6 +10,8 @@ from tokenmill.executors.sites.site import Site
 
 __all__: list[str] = []
 
+_SITE_KEYS = {"cpus": "cores_per_node", "gpus": "gpus_per_node", "memory_bytes": "memory_bytes_per_node"}
+
 
 def find_size_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProblem | None:
     """Return the problem if a task of a job needs more than any node of its partition has."""
@@ -32,6 +34,8 @@ def find_size_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProbl
     overrides = " ".join(f"--set jobs.{job.name}.resources.{key}={size}" for key, size in exceeded.items())
     asked = ", ".join(f"{key}={getattr(resources, key)}" for key in exceeded)
     offered = ", ".join(f"{key}={size}" for key, size in exceeded.items())
+    if stated := " and ".join(_SITE_KEYS[key] for key in exceeded if getattr(site, _SITE_KEYS[key])):
+        overrides += f"; or correct {stated} in site {site.name}, where 0 asks SLURM"
     return LimitProblem(
         text=f"a worker of job {job.name} is larger than a node: it needs {asked}, and a node has {offered}",
         fix=f"{overrides}; or name a section of the site with larger nodes: "

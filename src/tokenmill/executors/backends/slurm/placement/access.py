@@ -10,11 +10,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from tokenmill.environment import variable
 from tokenmill.executors.backends.slurm.client import COMMAND_SECONDS, find_refusal, trial_command
+from tokenmill.executors.backends.slurm.headers import read_place
 from tokenmill.executors.backends.slurm.limits import ClusterFacts, Fields
 from tokenmill.executors.backends.slurm.placement.clusters import current_cluster
 from tokenmill.executors.backends.slurm.policy.checks import LimitProblem
+from tokenmill.executors.backends.slurm.policy.user_limits import find_default_qos
 from tokenmill.executors.backends.slurm.script import part_flags, part_sites, parts_of
 from tokenmill.executors.job import GangPart, Job
 from tokenmill.executors.sites.flags import Flags
@@ -58,8 +59,7 @@ def _find_fault(cluster: ClusterFacts, partition: str, charge: Charge) -> str:
         row = rows.get(partition) or rows.get("")
         if row is None:
             return f"you have no association with account {account} in partition {partition}"
-        # Without a default, SLURM takes the only QOS that is allowed, or else "normal".
-        qos = qos or row["defaultqos"] or ("normal" if "," in row["qos"] else row["qos"])
+        qos = qos or find_default_qos(row)
         is_enforced = re.search("qos|all", cluster.config.get("AccountingStorageEnforce", ""))
         if is_enforced and qos not in row["qos"].split(","):
             return f"account {account} may not use QOS {qos}"
@@ -128,9 +128,7 @@ def with_trial(gang_site: Site, site: Site, path: str) -> Site:
 
 def _check_place(gpus: int, site: Site, cluster: ClusterFacts, subject: str, key: str) -> LimitProblem | None:
     flags = trial_flags(site, gpus)
-    named, account, qos = (
-        str(flags.get(name) or variable(f"SBATCH_{name.upper()}")) for name in ("partition", "account", "qos")
-    )
+    named, account, qos = read_place(flags)
     partitions = [
         name for name in (named or cluster.default_partition).split(",") if name in cluster.partitions
     ]

@@ -91,8 +91,30 @@ def find_problems(jobs: Sequence[Job], site: Site, cluster: ClusterFacts) -> lis
     return problems
 
 
+def describe_shortfalls(parts: Sequence[TresRequest]) -> list[str]:
+    """Return a warning for each grant that the requests exceed together; ``find_problems`` has empty ones."""
+    grants = [limit for part in parts for place in part.places.values() for limit in place.select("budget")]
+    amounts = {limit: total_amount(parts, limit) for limit in grants}
+    return [
+        f"the run needs about {_show(amount, limit)}, but {describe_limit(limit)}: "
+        "it waits when they run out; ask the administrators for more"
+        for limit, amount in amounts.items()
+        if 0 < limit.left < amount
+    ]
+
+
+def can_ever_start(parts: Sequence[TresRequest]) -> bool:
+    """Return whether the components of a SLURM job keep within the maximums that waiting does not lift."""
+    return all(
+        each.limit.kind in ("budget", "minimum") or each.limit.tres == JOBS for each in _list_excesses(parts)
+    )
+
+
 def _find_excesses(job: Job, site: Site, cluster: ClusterFacts) -> list[_Excess]:
-    parts = find_smallest_request(job, site, cluster)
+    return _list_excesses(find_smallest_request(job, site, cluster))
+
+
+def _list_excesses(parts: Sequence[TresRequest]) -> list[_Excess]:
     excesses: list[_Excess] = []
     for part in parts:
         # It is enough that one of several partitions takes it.

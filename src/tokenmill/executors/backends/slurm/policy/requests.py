@@ -1,12 +1,11 @@
 """The request of a job or a controller, in the terms of SLURM's limits."""
 
 import math
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from tokenmill.environment import variable
 from tokenmill.executors.backends.slurm.billing.quotes import quote_script
+from tokenmill.executors.backends.slurm.headers import NEXT_COMPONENT, read_headers
 from tokenmill.executors.backends.slurm.limits import ClusterFacts, fitted
 from tokenmill.executors.backends.slurm.policy.user_limits import JOBS, PolicyLimit, UserLimits, seconds_of
 from tokenmill.executors.backends.slurm.script import (
@@ -21,9 +20,6 @@ from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.sites.site import Site
 
 __all__: list[str] = []
-
-_FLAG = re.compile(r"^#SBATCH --([\w-]+)(?:='?(.*?)'?)?$", re.MULTILINE)
-_NEXT_COMPONENT = "\n#SBATCH hetjob\n"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,14 +59,6 @@ def total_amount(parts: Sequence[TresRequest], limit: PolicyLimit) -> float:
     return sum(part.amount(limit) for part in parts if part.counts_towards(limit))
 
 
-def read_headers(script: str) -> list[dict[str, str]]:
-    """Return the flags of each component of a script, with the defaults that sbatch takes from the shell."""
-    shell = {
-        name: variable(f"SBATCH_{name.upper()}") for name in ("partition", "account", "qos", "reservation")
-    }
-    return [shell | dict(_FLAG.findall(text)) for text in script.split(_NEXT_COMPONENT)]
-
-
 def read_requests(
     script: str, resources: Resources | None, site: Site, cluster: ClusterFacts
 ) -> list[TresRequest]:
@@ -78,7 +66,7 @@ def read_requests(
     plugins = cluster.config.get("JobSubmitPlugins", "") if cluster.partitions else ""
     requests = []
     for flags, quote in zip(
-        read_headers(script), quote_script(script, resources, site, cluster), strict=True
+        read_headers(script), quote_script(script, resources, site, cluster, is_least=True), strict=True
     ):
         names = (flags["partition"] or cluster.default_partition).split(",")
         may_be_moved = plugins not in ("", "(null)") and not (flags["partition"] and flags["qos"])
@@ -108,4 +96,4 @@ def find_smallest_request(job: Job, site: Site, cluster: ClusterFacts) -> list[T
     for part, place in zip(parts, part_sites(parts, site, resources.section), strict=True):
         flags = part_flags(common, part, place) | shape
         headers.append("\n".join(header_line(*flag) for flag in flags.items()))
-    return read_requests(_NEXT_COMPONENT.join(headers), resources, site, cluster)
+    return read_requests(NEXT_COMPONENT.join(headers), resources, site, cluster)

@@ -6,6 +6,7 @@ A cluster that does not answer has no limits here: the driver waits for it, and 
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import QueueFullError, SubmissionError
@@ -16,8 +17,17 @@ from tokenmill.executors.backends.slurm.placement.access import find_access_prob
 from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
 from tokenmill.executors.backends.slurm.placement.routing import find_route, group_by_route
 from tokenmill.executors.backends.slurm.policy import controllers
-from tokenmill.executors.backends.slurm.policy.checks import LimitProblem, describe_limit, find_problems
-from tokenmill.executors.backends.slurm.policy.requests import TresRequest, read_requests
+from tokenmill.executors.backends.slurm.policy.checks import (
+    LimitProblem,
+    describe_limit,
+    describe_shortfalls,
+    find_problems,
+)
+from tokenmill.executors.backends.slurm.policy.requests import (
+    TresRequest,
+    find_smallest_request,
+    read_requests,
+)
 from tokenmill.executors.backends.slurm.policy.shortening import JobShortener
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.job import Job, Resources
@@ -89,6 +99,24 @@ class RunPolicy:
                 fix="\n       ".join(dict.fromkeys(each.fix for each in final)),
             )
         return [f"{each.text}: {each.fix}" for each in problems]
+
+    def should_check_hours(self, jobs: Sequence[Job]) -> bool:
+        """As ``LimitPolicy.should_check_hours``."""
+        parts = []
+        for job in () if controllers.is_controller() else jobs:
+            with on_cluster(find_route(job, self._site)), contextlib.suppress(SubmissionError):
+                parts += find_smallest_request(job, self._site, self._facts())
+        return any(place.select("budget") for part in parts for place in part.places.values())
+
+    def check_hours(self, uses: Sequence[tuple[Job, str, float]]) -> list[str]:
+        """As ``LimitPolicy.check_hours``."""
+        by_cluster: dict[str, list[TresRequest]] = {}
+        for job, script, seconds in uses:
+            name = find_route(job, self._site)
+            with on_cluster(name), contextlib.suppress(SubmissionError):
+                parts = read_requests(script, job.resources, self._site, self._facts())
+                by_cluster.setdefault(name, []).extend(replace(each, minutes=seconds / 60) for each in parts)
+        return [line for parts in by_cluster.values() for line in describe_shortfalls(parts)]
 
     def _controller(self, facts: ClusterFacts) -> TresRequest:
         return read_requests(self._controller_header(), None, self._site, facts)[0]

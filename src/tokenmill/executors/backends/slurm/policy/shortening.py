@@ -5,6 +5,7 @@ import time
 from collections.abc import Sequence
 
 from tokenmill import storage
+from tokenmill.executors.backends.slurm.headers import read_headers
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.policy.maintenance import (
     Reservations,
@@ -12,7 +13,6 @@ from tokenmill.executors.backends.slurm.policy.maintenance import (
     find_min_seconds,
     record_min_seconds,
 )
-from tokenmill.executors.backends.slurm.policy.requests import read_headers
 from tokenmill.executors.backends.slurm.policy.user_limits import seconds_of
 from tokenmill.executors.backends.slurm.script import LaunchChunk, header_line
 from tokenmill.executors.launch import Launch

@@ -118,11 +118,14 @@ class UserLimits:
         """TRES -> the most that all running jobs can hold together."""
         return {tres: value for tres, value in self._lowest("running").items() if tres != JOBS}
 
-    @property
-    def minutes_left(self) -> dict[str, float]:
-        """TRES -> the minutes that are granted and not used yet."""
-        budgets = sorted(self.select("budget"), key=lambda each: -each.left)
-        return {each.tres: each.left for each in budgets}
+    def tres_for(self, seconds: float) -> dict[str, float]:
+        """As ``tres_per_job``, for a job with this time limit, to which limits on TRES-minutes apply too."""
+        allowed = self.tres_per_job
+        minutes = math.ceil(seconds / 60) * self.usage_factor
+        for tres, value in self._lowest("job_minutes").items():
+            if tres != JOBS and minutes:
+                allowed[tres] = min(allowed.get(tres, math.inf), value / minutes)
+        return allowed
 
 
 def seconds_of(text: str) -> float:
@@ -214,6 +217,12 @@ def parse_records(lines: Sequence[str]) -> list[dict[str, str]]:
         for key in record.keys() & {"UserName", "ParentAccount", "QOS"}:
             record[key] = record[key].partition("(")[0]
     return records
+
+
+def find_default_qos(association: Record) -> str:
+    """Return the QOS of a job that names none: the default, the only one allowed, or else "normal"."""
+    allowed = association.get("qos", "")
+    return association.get("defaultqos") or ("normal" if "," in allowed else allowed)
 
 
 def find_associations(

@@ -66,12 +66,12 @@ class AllocationExecutor:
             check_programs(["srun", "scancel"])
 
     def num_tasks(self, wanted: int) -> int:
-        """All that are wanted; ``fit`` cuts them to the nodes."""
-        return wanted
+        """At most the limit that the site states; ``fit`` cuts them to the nodes."""
+        return min(wanted, self.site.max_tasks or wanted)
 
     def free_slots(self) -> int:
         """Never none, since ``fit`` decides which job waits."""
-        return self.site.max_tasks
+        return self.site.max_array_tasks
 
     def fit(self, launch: Launch) -> Launch:
         """As ``FitsLaunches.fit``.

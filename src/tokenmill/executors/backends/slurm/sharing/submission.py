@@ -14,7 +14,9 @@ from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize, Pack
 from tokenmill.executors.backends.slurm.packing.choice import find_rules
 from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
 from tokenmill.executors.backends.slurm.placement.routing import find_route
+from tokenmill.executors.backends.slurm.policy.checks import can_ever_start
 from tokenmill.executors.backends.slurm.policy.maintenance import find_min_seconds
+from tokenmill.executors.backends.slurm.policy.requests import read_requests
 from tokenmill.executors.backends.slurm.policy.run_policy import RunPolicy
 from tokenmill.executors.backends.slurm.script import sets_shape
 from tokenmill.executors.backends.slurm.shape import choose_tasks_per_node
@@ -77,7 +79,7 @@ class SlurmGroups:
         if site.share_allocations == "never" or not storage.is_local(launch.url):
             return False
         rules, _ = self._find_limits(launch)
-        is_limited = min(rules.max_running, rules.max_queued) < site.max_tasks
+        is_limited = min(rules.max_running, rules.max_queued) < site.max_array_tasks
         is_useful = site.packing != "never" and (rules.node.is_whole or is_limited)
         if not (is_useful or site.share_allocations == "always"):
             return False
@@ -96,7 +98,16 @@ class SlurmGroups:
 
     def group(self, jobs: Mapping[str, OpenJob]) -> list[JobGroup]:
         """As ``GroupSubmitter.group``."""
-        return group_jobs([self._describe(name, jobs) for name in jobs])
+        groups = group_jobs([self._describe(name, jobs) for name in jobs])
+        return [each for each in groups if self._is_allowed(each, jobs)]
+
+    def _is_allowed(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> bool:
+        """Return whether the limits allow a group, which is longer or wider than each of its jobs."""
+        site = self._executor.site
+        resources = jobs[group.jobs[0]].node.job.resources
+        script = self.preview(group, jobs)[0]
+        with on_cluster(find_route(resources, site)):
+            return can_ever_start(read_requests(script, resources, site, self._cluster()))
 
     def _describe(self, name: str, jobs: Mapping[str, OpenJob]) -> JobDemand:
         node, launch, size = jobs[name]
@@ -187,6 +198,7 @@ class SlurmGroups:
         storage.write_atomic(storage.join(request.url, "allocation.json"), record)
         try:
             with on_cluster(route):
+                self._cluster().require_answers()
                 self._queue(request, script, {"route": route, "shard_seconds": group.shard_seconds})
         except SubmissionError as error:
             if error.tag == "no_answer":  # it may be queued; the next answer of SLURM decides
