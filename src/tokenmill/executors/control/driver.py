@@ -25,7 +25,7 @@ from tokenmill.executors.backends.gpus import SharesGpus
 from tokenmill.executors.changes import renew_plan
 from tokenmill.executors.control.changed_requests import withdraw_changed_requests
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
-from tokenmill.executors.control.job_progress import JobProgress
+from tokenmill.executors.control.job_progress import JobProgress, relaunch_pause_seconds
 from tokenmill.executors.control.obstacles import ObstacleWatch
 from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.control.polling import poll_until_done
@@ -60,17 +60,14 @@ from tokenmill.executors.launch import (
 )
 from tokenmill.executors.leases import LaunchMonitor
 from tokenmill.executors.planning.forecast import Forecast, JobSize, bound_resources
-from tokenmill.executors.planning.groups import find_partners
 from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.executors.run_state import JobStatus, excused_jobs, job_status
 from tokenmill.executors.waiting.clock import AwakeClock
 from tokenmill.executors.waiting.losses import report_loss
-from tokenmill.object_store.retries import Backoff
 
 __all__ = ["Driver", "run_recipe"]
 
 _log = logging.getLogger("tokenmill.driver")
-_MAX_BACKOFF_SECONDS = 300.0
 _EXCLUSION_POLLS = 10
 _FOLD_SECONDS = 30.0
 _LEFTOVER_SECONDS = 5.0
@@ -221,16 +218,9 @@ class Driver:
             policy = self._limited.limit_policy
             policy.poll([each for each in self._launches() if each.token in live], self._limited.last_queue)
             if any(launched) and policy.leaves_rest_to_gate:
-                self.is_queued = self._missing_partners(live).keys().isdisjoint(busy)
+                self.is_queued = self._sizer.partner_slots(self._launches(), live).keys().isdisjoint(busy)
         self.is_queued |= self.is_gate and any(map(self._obstacles.is_refused, busy))
         return bool(busy)
-
-    def _missing_partners(self, live: set[str], next_job: str = "") -> dict[str, int]:
-        """Return the slots of each unlaunched trainer or sampler that a launched job, or the next, needs."""
-        launched = {each.folder.job.name for each in self._launches() if each.token in live}
-        jobs = {name: node.job for name, node in self.nodes.items() if name not in self._complete}
-        missing = find_partners(jobs.values(), launched | {next_job}).intersection(jobs) - launched
-        return {name: 1 if jobs[name].layout == "gang" else self._sizer.num_tasks(name) for name in missing}
 
     def recover(self) -> None:
         """Read the launches again after I/O errors, which may have interrupted a submission.
@@ -429,7 +419,8 @@ class Driver:
                 self._obstacles.note_submission(launch)
                 return True
             if self._limited:
-                self._limited.limit_policy.partner_slots = self._missing_partners(live, node.job.name)
+                slots = self._sizer.partner_slots(self._launches(), live, node.job.name)
+                self._limited.limit_policy.partner_slots = slots
             self.executor.launch(launch)
         except SubmissionError as error:
             return self._obstacles.tolerates(progress, launch, error)
@@ -438,7 +429,7 @@ class Driver:
         self.launch_seconds += time.monotonic() - began
         live.add(launch.token)
         progress.launches.append(launch)
-        progress.not_before = self._clock() + _backoff(idle, self.executor.poll_seconds)
+        progress.not_before = self._clock() + relaunch_pause_seconds(idle, self.executor.poll_seconds)
         return True
 
     def _list_open_jobs(self, live: set[str]) -> dict[str, OpenJob]:
@@ -520,11 +511,3 @@ class Driver:
     def refusals(self) -> list[SubmissionError]:
         """Reasons for which the scheduler will not run some jobs."""
         return [progress.refusal for progress in self._progress.values() if progress.refusal]
-
-
-def _backoff(idle: int, poll_seconds: float) -> float:
-    """Seconds before a relaunch after ``idle`` launches without an attempt: exponential, with jitter."""
-    if not idle:
-        return 0.0
-    backoff = Backoff(first_seconds=2 * poll_seconds, max_seconds=_MAX_BACKOFF_SECONDS, jitter=(0.5, 1.5))
-    return backoff.pause_seconds(idle)

@@ -4,8 +4,11 @@ from dataclasses import dataclass, field
 
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.launch import Launch, Obstacle
+from tokenmill.object_store.retries import Backoff
 
 __all__ = ["JobProgress"]
+
+_MAX_BACKOFF_SECONDS = 300.0
 
 
 @dataclass(kw_only=True)
@@ -34,3 +37,11 @@ class JobProgress:
     """The scheduler's reason for that."""
     obstacles: dict[str, tuple[Obstacle | None, int]] = field(default_factory=dict)
     """Launch -> its obstacle, and the polls in a row that have shown it."""
+
+
+def relaunch_pause_seconds(idle: int, poll_seconds: float) -> float:
+    """Seconds before a relaunch after ``idle`` launches without an attempt: exponential, with jitter."""
+    if not idle:
+        return 0.0
+    backoff = Backoff(first_seconds=2 * poll_seconds, max_seconds=_MAX_BACKOFF_SECONDS, jitter=(0.5, 1.5))
+    return backoff.pause_seconds(idle)

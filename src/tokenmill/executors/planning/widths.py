@@ -1,13 +1,14 @@
 """Chooses the tasks, time and memory of launches, and finds those that a forecast has made too small."""
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from tokenmill.executors.graph import Node
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Executor, Launch
 from tokenmill.executors.planning.forecast import JobSize, granted_resources, num_tasks_of
+from tokenmill.executors.planning.groups import find_partners
 
 __all__ = ["LaunchSizer"]
 
@@ -53,6 +54,16 @@ class LaunchSizer:
         else:  # too many tasks do little harm: those without a shard end at once
             left = self._size_of(name).shards_to_queue(job)
         return num_tasks_of(job, left, self._executor)
+
+    def partner_slots(self, launches: Iterable[Launch], live: set[str], next_job: str = "") -> dict[str, int]:
+        """Return the queue slots of each trainer or sampler that a live launch, or the next job, lacks."""
+        launched = {each.folder.job.name for each in launches if each.token in live}
+        partners = find_partners([node.job for node in self._nodes.values()], launched | {next_job})
+        return {
+            name: 1 if node.job.layout == "gang" else self.num_tasks(name)
+            for name, node in self._nodes.items()
+            if name in partners - launched and node.folder.manifest() is None
+        }
 
     def falls_short(self, name: str, launch: Launch) -> str:
         """Describe the memory or the tasks that a launch lacks; return an empty text if it is large enough.

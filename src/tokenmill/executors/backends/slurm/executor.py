@@ -377,7 +377,7 @@ class SlurmExecutor(SlurmQueue):
             record_quotes(launch.url, self.quote(script, launch.asked))
             self.limit_policy.shortener.record(script, launch)
         try:
-            self.limit_policy.keep_slots(script, launch, chunk.segment)
+            self.limit_policy.keep_slots(script, launch, chunk)
             job_id = submit(name, path, job.name, SchedulerOutage(launch.folder.run_url).note_silence)
         except QueueFullError as error:
             warn_once(f"job {job.name} gets fewer tasks, or waits for room in the queue: {error.got}")

@@ -29,6 +29,7 @@ from tokenmill.executors.backends.slurm.policy.requests import (
     read_requests,
 )
 from tokenmill.executors.backends.slurm.policy.shortening import JobShortener
+from tokenmill.executors.backends.slurm.script import LaunchChunk
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import Launch
@@ -167,12 +168,14 @@ class RunPolicy:
         limit = controllers.find_queue_limit(self._controller(facts))
         return controllers.count_free_slots(limit, facts) >= _STANDBY_SLOTS
 
-    def keep_slots(self, script: str, launch: Launch, segment: int) -> None:
+    def keep_slots(self, script: str, launch: Launch, chunk: LaunchChunk) -> None:
         """As ``keep_slot``, but a trainer and its samplers come before the gate and before jobs that wait."""
         others = dict(self.partner_slots)
-        if others.pop(launch.folder.job.name, 0) and not segment:
+        is_awaited = bool(others.pop(launch.folder.job.name, 0))
+        # One sampler can do the parts of all, so a wider array is halved before it takes the gate's slot.
+        if is_awaited and chunk.number == 0 and (launch.folder.job.layout == "gang" or chunk.num_tasks == 1):
             return
-        self.keep_slot(script, launch.asked, sum(others.values()) if segment or launch.after else 0)
+        self.keep_slot(script, launch.asked, sum(others.values()) if chunk.segment or launch.after else 0)
 
     def keep_slot(self, script: str, resources: Resources, num_reserved: int = 0) -> None:
         """Raise ``QueueFullError`` if a script would take the next controller's slot, or a reserved one."""
