@@ -17,7 +17,6 @@ from tokenmill.config import unknown
 from tokenmill.errors import JobError, StorageError, SubmissionError
 from tokenmill.executors.activity import activity_of
 from tokenmill.executors.backends.queues import ReachesQueue, on_route, queue_access
-from tokenmill.executors.backends.slurm.headers import read_token
 from tokenmill.executors.launch import Executor, is_queued, launches_of
 from tokenmill.executors.leases import HEARTBEATS_PER_LEASE, is_running
 from tokenmill.executors.ledger import JobFolder
@@ -195,7 +194,7 @@ class _Cancellation:
         for name, owner in owners.items():
             self._asked.add(name)
             try:
-                with on_route(queue.submissions[read_token(name)].route):
+                with on_route(queue.submissions[name.split("-")[-2]].route):
                     self._access.cancel_queued(name, owner)
             except SubmissionError as error:  # only the owner and SLURM's operators may
                 self._refusal = f"{error.what}: {error.got}"
