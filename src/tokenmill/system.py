@@ -150,12 +150,42 @@ def read_process_bytes(pid: int | str) -> int:
     return (resident - shared) * resource.getpagesize()
 
 
+def read_shared_bytes(pid: int) -> int:
+    """Return the resident shared memory of a process of Linux, with the files of a tmpfs that it maps."""
+    return 1024 * int(_read_field(f"/proc/{pid}/status", "RssShmem").removesuffix("kB") or 0)
+
+
 def read_proportional_bytes(pid: int) -> int:
-    """As ``read_process_bytes``, with shared pages divided among their processes; it walks all pages."""
-    path = f"/proc/{pid}/smaps_rollup"
-    size = _read_field(path, "Pss_Anon") or _read_field(path, "Pss")  # older kernels have only the sum
-    resident = read_process_bytes(pid)
-    return min(resident, int(size.split()[0]) * 1024) if size else resident
+    """Return private and shared memory, with each page divided among its processes; it walks all pages."""
+    sizes = _read_numbers(f"/proc/{pid}/smaps_rollup")
+    resident = read_process_bytes(pid) + read_shared_bytes(pid)
+    if "Pss" not in sizes:
+        return resident
+    # Older kernels have only the sum.
+    return min(resident, 1024 * (sizes.get("Pss_Anon", sizes["Pss"]) + sizes.get("Pss_Shmem", 0)))
+
+
+def find_memory_cgroup(root: str = "") -> tuple[int, str] | None:
+    """Return the bytes and the folder of this process's lowest cgroup limit; of equal ones the outermost."""
+    limits = []
+    for line in _read_text(f"{root}/proc/self/cgroup").splitlines():
+        _, controller, group = line.split(":", 2)
+        if controller not in ("", "memory"):
+            continue
+        name = "memory.limit_in_bytes" if controller else "memory.max"
+        folder = f"{root}/sys/fs/cgroup/{controller}"
+        for part in group.split("/"):
+            folder = os.path.join(folder, part)
+            if (limit := _read_text(f"{folder}/{name}").strip()).isdigit():
+                limits.append((int(limit), folder))
+    return min(limits, default=None)
+
+
+def read_cgroup_bytes(folder: str) -> int:
+    """Return the memory of a cgroup and its descendants without the cache of files on disk."""
+    sizes = _read_numbers(f"{folder}/memory.stat")
+    names = ("total_rss", "total_shmem") if "total_rss" in sizes else ("anon", "shmem")  # version 1 or 2
+    return sum(sizes.get(name, 0) for name in names)
 
 
 def list_processes() -> list[int]:
@@ -246,6 +276,12 @@ def _read_field(path: str, name: str) -> str:
     """Return the value of the first line ``name: value``; empty if there is none."""
     line = _read_text(path).partition(name)[2].partition("\n")[0]
     return line.partition(":")[2].strip()
+
+
+def _read_numbers(path: str) -> dict[str, int]:
+    """Return the lines ``name number`` or ``name: number unit`` of a file."""
+    rows = map(str.split, _read_text(path).splitlines())
+    return {row[0].rstrip(":"): int(row[1]) for row in rows if len(row) > 1 and row[1].isdigit()}
 
 
 def _read_sysctl(name: str) -> str:

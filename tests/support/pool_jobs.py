@@ -1,5 +1,6 @@
 """An entry for the tests of packed workers, whose shards wait for each other, die or fill the memory."""
 
+import atexit
 import json
 import os
 import signal
@@ -18,7 +19,7 @@ class Config:
     together: int = 0
     """Shards that must have begun before any continues."""
     fault: str = ""
-    """Of shard 0: dies_once, dies, grows or waits; of all shards: all_die."""
+    """Of shard 0: dies_once, dies, grows, waits or hangs_at_exit; of all shards: all_die."""
 
 
 class LateNotice:
@@ -46,6 +47,8 @@ def run(config: Config, task) -> None:
     if fault == "grows":
         ballast = b"x" * 200_000_000
         wait_for(lambda: not ballast)
+    if fault == "hangs_at_exit":
+        atexit.register(time.sleep, 600)
     if fault == "waits":
         wait_for(task.stop_requested)
         sys.late_notice = LateNotice()

@@ -110,6 +110,8 @@ class _ArrayTask:
         self._num_tried, self._seconds_tried = 0, 0.0
         self._num_done = self._num_failures = self._num_full = 0
         self._is_faulty = False
+        self._slot: tuple[int, int] | None = None
+        """Number and generation of its standby slot. A lease of an odd generation frees a slot."""
         self._groups: set[int] = set()
         """Thousands in which this task has done a shard."""
         self._attempted: dict[int, set[int]] = {}
@@ -299,6 +301,7 @@ class _ArrayTask:
                 self._take_over(plan[choice.shard], choice)
                 pause = MIN_PAUSE_SECONDS
             elif not self._pause(observer, pause):
+                self._free_slot()
                 return
             else:
                 pause = min(1.5 * pause, MAX_PAUSE_SECONDS, max(MIN_PAUSE_SECONDS, self._mean_seconds() / 2))
@@ -329,10 +332,7 @@ class _ArrayTask:
         """Whether so many tasks stand by already that one more would only waste its allocation."""
         folder, launch, wanted = self._folder, self._place.launch, min(num_held, MAX_STANDBY_TASKS)
         if self._place.num_tasks > MANY_TASKS:  # too many heartbeats to read
-            slots = f"{launch}.hands"
-            taken = folder.leased(slots)
-            free = (slot for slot in range(wanted) if slot not in taken)
-            return not any(folder.lease(slots, slot, self._holder()) for slot in free)
+            return not self._take_slot(wanted)
         heartbeats = folder.heartbeats(launch)
         idle = sum(
             heartbeat["state"] == "idle"
@@ -340,6 +340,22 @@ class _ArrayTask:
             if task != self._place.index
         )
         return bool(idle >= wanted)
+
+    def _take_slot(self, num_slots: int) -> bool:
+        slots = f"{self._place.launch}.hands"
+        newest = self._folder.leased(slots)
+        for slot in range(num_slots):
+            generation = newest.get(slot, -1) + 1
+            if generation % 2 == 0 and self._folder.lease(slots, slot, self._holder(), generation):
+                self._slot = slot, generation
+                return True
+        return False
+
+    def _free_slot(self) -> None:
+        """Let a worker of another node stand by in place of this one, which its pool has dismissed."""
+        if self._slot and not self._folder.manifest():
+            slot, generation = self._slot
+            self._folder.lease(f"{self._place.launch}.hands", slot, self._holder(), generation + 1)
 
     def _straggler_threshold(self) -> float:
         if self._straggler_seconds == float("inf"):

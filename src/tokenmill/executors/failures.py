@@ -151,6 +151,11 @@ def state_class(state: str, exit_code: str) -> str:
     return ""
 
 
+def uses_pools(intent: Mapping[str, Any]) -> bool:
+    """Return whether the launch of an array runs its workers in pools."""
+    return "packing" in intent or "allocation" in intent or intent.get("executor") == "allocation"
+
+
 def death_class(
     record: Mapping[str, Any], beat: Mapping[str, Any] | None, told: str, intent: Mapping[str, Any]
 ) -> str:
@@ -163,7 +168,8 @@ def death_class(
         intent: of the launch, with ``memory_bytes`` and ``time_seconds``.
     """
     limit = float(intent.get("time_seconds", 0) or 0)
-    memory = float(intent.get("memory_bytes", 0) or 0)
+    # A worker of a pool may use what the others leave, so its peak says nothing about its death.
+    memory = 0.0 if uses_pools(intent) else float(intent.get("memory_bytes", 0) or 0)
     on_shard = beat if beat is not None and beat["shard"] == record["shard"] else None
     if told == "oom" or (beat is not None and memory and beat["rss_bytes"] >= _NEAR_MEMORY * memory):
         return "oom"

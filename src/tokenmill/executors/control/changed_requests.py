@@ -10,8 +10,9 @@ import shlex
 from collections.abc import Mapping
 from typing import Any
 
+from tokenmill import storage
 from tokenmill.executors.graph import Node
-from tokenmill.executors.launch import Executor, Launch, launches_of
+from tokenmill.executors.launch import START_NOTE, Executor, Launch, launches_of
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.record.files import is_job, is_run
 from tokenmill.executors.run_state import folders_of, read_run
@@ -62,6 +63,7 @@ def withdraw_changed_requests(
 def _find_dependent(folder: JobFolder, tokens: set[str], executor: Executor) -> list[Launch]:
     """Return the launches that wait for one of these. After a parent's repair, others may be at work."""
     launches = _find_live(folder, executor) if tokens else []
+    launches = [each for each in launches if not _has_begun(each)]
     return [each for each in launches if tokens.intersection(folder.intent(each.token).get("after", ()))]
 
 
@@ -75,7 +77,7 @@ def _find_outdated(
     if not keys or not (launches := _find_live(node.folder, executor)):
         return []
     change = ", ".join(f"{key}={getattr(asked, key)}" for key in keys)
-    has_begun = any(node.folder.attempt_files.has_begun(launch.token) for launch in launches)
+    has_begun = any(map(_has_begun, launches))
     # This may be only a new estimate, which must not cost a training its place in the queue.
     may_be_estimate = keys == ["memory_bytes"] and asked.mean_gpus
     submissions = (submission_of(node.folder, launch.token) for launch in launches)
@@ -91,6 +93,12 @@ def _find_outdated(
         return []
     _log.warning("job %s is submitted again with %s, and so are the jobs behind it", node.job.name, change)
     return launches
+
+
+def _has_begun(launch: Launch) -> bool:
+    if launch.is_placeholder:  # it has no attempts, and other jobs may be at work in its allocation
+        return storage.exists(storage.join(launch.url, START_NOTE))
+    return launch.folder.attempt_files.has_begun(launch.token)
 
 
 def _warn_of_replaced(name: str, launches: list[Launch], run_url: str) -> None:

@@ -267,7 +267,7 @@ class Driver:
             if not running:
                 node.folder.tidy()
             return False
-        if node.folder.is_cancelled() or any(self._has_failed(parent) for parent in node.parents):
+        if node.folder.is_cancelled() or any(map(self._has_failed, self._shared.list_needed(name))):
             self.executor.cancel(own)
             return False
         running = [launch for launch in running if self._is_alive(progress, launch)]

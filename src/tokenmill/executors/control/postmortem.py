@@ -15,6 +15,7 @@ from tokenmill.executors.failures import (
     death_class,
     final_failure,
     grow_resources,
+    uses_pools,
 )
 from tokenmill.executors.frozen.updates import resume_command
 from tokenmill.executors.job import Resources
@@ -69,7 +70,7 @@ def classify_losses(
     counts: dict[str, int] = {}
     failed: set[int] = set()
     of_launch = read_records(folder.recent_attempts(launch), folder.launch_number)
-    has_pools = folder.job.layout == "array" and {"packing", "allocation"} & folder.intent(launch).keys()
+    has_pools = folder.job.layout == "array" and uses_pools(folder.intent(launch))
     for record in of_launch:
         if record.outcome == "running":
             kind = mark_lost(folder, record.stored, ends.get(str(record.stored.get("scheduler_id")), ""))

@@ -11,7 +11,7 @@ from tokenmill.executors.control.postmortem import is_classified
 from tokenmill.executors.graph import Node
 from tokenmill.executors.launch import Executor, Launch, launches_of
 from tokenmill.executors.planning.forecast import JobSize
-from tokenmill.executors.planning.groups import JobGroup
+from tokenmill.executors.planning.groups import JobGroup, find_trainer
 
 __all__: list[str] = []
 
@@ -86,6 +86,16 @@ class SharedLaunches:
         self._jobs: dict[str, OpenJob] = {}
         self._groups: Sequence[JobGroup] | None = None
         """The groups of this tick, once they are needed."""
+        self._partners: dict[str, list[str]] = {}
+        """In an allocation: a trainer or a sampler -> that trainer and all its samplers."""
+        for name, node in nodes.items():
+            if (trainer := find_trainer(node.job)) in nodes and isinstance(executor, FitsLaunches):
+                self._partners[name] = self._partners.setdefault(trainer, [trainer])
+                self._partners[name].append(name)
+
+    def list_needed(self, name: str) -> list[str]:
+        """Return the jobs whose failure stops this one, which would otherwise wait for them on its nodes."""
+        return [*self._nodes[name].parents, *self._partners.get(name, ())]
 
     def begin_tick(self, live: set[str]) -> None:
         """Hide the launches inside live allocations, and read those of the allocations that have ended."""

@@ -149,7 +149,10 @@ def test_whole_nodes_are_recognized(answers, key, text, site, is_whole):
         (
             {"whole_nodes": True, "container": Container(runtime="pyxis", image="a#b")},
             {},
-            ["signal=USR1", "srun .*cpus-per-task=14 .*container-image.*packing.pool"],
+            [
+                "signal=USR1",
+                "-u SLURM_CPUS_PER_TASK .*srun (?!.*cpus-per-task).*container-image.*packing.pool",
+            ],
         ),
     ],
 )

@@ -12,9 +12,11 @@ from pool_jobs import wait_for
 
 from tokenmill import storage, system
 from tokenmill.child_python import python_command
+from tokenmill.executors.array import MANY_TASKS
 from tokenmill.executors.backends.slurm.packing import memory, pool
 from tokenmill.executors.control.postmortem import classify_losses, next_resources
 from tokenmill.executors.control.preparation import prepare_run
+from tokenmill.executors.failures import death_class
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.launch import Launch, record_intent
@@ -127,12 +129,67 @@ def test_the_watch_kills_only_in_a_worker_beyond_its_share(monkeypatch, sizes, p
     monkeypatch.setattr(system, "list_processes", lambda: [1, *sizes])
     monkeypatch.setattr(system, "read_parent", {1: 0, 21: 20}.get)
     monkeypatch.setattr(system, "read_process_bytes", sizes.get)
+    monkeypatch.setattr(system, "read_shared_bytes", lambda pid: 0)
+    monkeypatch.setattr(system, "find_memory_cgroup", lambda: None)
     monkeypatch.setattr(system, "read_proportional_bytes", (sizes | proportional).get)
     watch = memory.MemoryWatch(200, 100)
     watch.check([10, 20])
     assert found == killed
     watch.kill_orphans(20)
     assert found == [*killed, 21]
+
+
+def test_a_stuck_worker_does_not_hold_the_node_of_a_complete_job(tmp_path, start_pool):
+    folder = record_launch(tmp_path, 1, Resources(lease_seconds=0.3), fault="hangs_at_exit")
+    assert start_pool(folder, "--workers 1 --num-tasks 1").wait(120) == 0
+
+
+def test_a_dismissed_worker_frees_its_standby_slot(tmp_path, start_pool):
+    folder = record_launch(tmp_path, 1, num_jobs=2)
+    folder.ensure_plan()
+    folder.lease(TOKEN, 0, {"task": 9, "pid": 1})
+    for task in (0, 1):
+        options = f"--workers 1 --first-task {task} --num-tasks {MANY_TASKS + 1}"
+        assert start_pool(folder, options).wait(120) == 0
+    assert folder.leased(f"{TOKEN}.hands") == {0: 3}  # taken and freed twice
+
+
+@pytest.mark.parametrize("intent", [{"packing": {}}, {"allocation": TOKEN}, {"executor": "allocation"}])
+def test_borrowed_memory_explains_no_death(intent):
+    heartbeat = {"shard": 0, "rss_bytes": 3}
+    assert death_class({"shard": 0}, heartbeat, "node", {"memory_bytes": 2, **intent}) == "node"
+
+
+@pytest.mark.parametrize(
+    ("controller", "limit", "stat"),
+    [
+        ("", "memory.max", "anon 500\nfile 490\nshmem 450\n"),
+        ("memory", "memory.limit_in_bytes", "rss 0\nshmem 0\ntotal_rss 500\ntotal_shmem 450\n"),
+    ],
+)
+def test_the_watch_sees_what_others_use_of_the_cgroup(tmp_path, monkeypatch, controller, limit, stat):
+    job = f"sys/fs/cgroup/{controller}/job_7"
+    files = {f"{job}/{limit}": "1000\n", f"{job}/step_0/{limit}": "1000\n", f"{job}/memory.stat": stat}
+    files["proc/self/cgroup"] = f"3:cpuset:/other\n0:{controller}:/job_7/step_0/task_0\n"
+    for name, text in files.items():
+        storage.write_atomic(str(tmp_path / name), text.encode())
+    cgroup = system.find_memory_cgroup(str(tmp_path))
+    sizes = {10: 120, 20: 150}
+    monkeypatch.setattr(memory, "_kill", lambda pid: None)
+    monkeypatch.setattr(memory, "_RELEASE_SECONDS", 600)
+    monkeypatch.setattr(memory, "_read_resident_bytes", sizes.get)
+    monkeypatch.setattr(system, "read_proportional_bytes", sizes.get)
+    monkeypatch.setattr(system, "list_processes", lambda: list(sizes))
+    monkeypatch.setattr(system, "find_memory_cgroup", lambda: cgroup)
+    watch = memory.MemoryWatch(1000, 100)
+    assert [watch.check(sizes), watch.check(sizes)] == [[20], []]
+
+
+def test_shared_memory_counts(monkeypatch):
+    rollup = "00-ff ---p 0 [rollup]\nPss: 9 kB\nPss_Anon: 2 kB\nPss_Shmem: 3 kB\n"
+    files = {"/proc/7/statm": "9 5 4", "/proc/7/status": "RssShmem:\t 6 kB\n", "/proc/7/smaps_rollup": rollup}
+    monkeypatch.setattr(system, "_read_text", files.get)
+    assert (system.read_shared_bytes(7), system.read_proportional_bytes(7)) == (6 * 1024, 5 * 1024)
 
 
 def test_a_kill_by_the_kernel_explains_one_death(monkeypatch):

@@ -12,19 +12,23 @@ from pool_jobs import wait_for
 from sharing_jobs import make_job, make_recipe, read_marks
 
 from tokenmill.api.placement import PlacementOptions, make_executor, make_idle_executor
-from tokenmill.errors import ConfigError, JobError
+from tokenmill.errors import ConfigError, JobError, SubmissionError
 from tokenmill.executors.backends.slurm.client import run_client
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
 from tokenmill.executors.backends.slurm.policy.maintenance import Reservations
-from tokenmill.executors.backends.slurm.sharing import held
+from tokenmill.executors.backends.slurm.sharing import held, steps
+from tokenmill.executors.backends.slurm.sharing.executor import AllocationExecutor
 from tokenmill.executors.backends.slurm.sharing.room import place_tasks
 from tokenmill.executors.backends.slurm.sharing.steps import build_prologue
 from tokenmill.executors.backends.slurm.supervisor.allocation import NodeFault
-from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.control.driver import Driver, run_recipe
+from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.control.preview import preview_recipe
+from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Resources
+from tokenmill.executors.launch import Launch
 from tokenmill.operations.cancel import cancel
 from tokenmill.values import plain
 
@@ -122,6 +126,86 @@ def test_outside_an_allocation_only_tasks_are_refused(monkeypatch):
     with pytest.raises(ConfigError, match=r"(?s)not in an allocation.*salloc --nodes"):
         make_executor(PlacementOptions(executor="allocation"))
     assert make_idle_executor(PlacementOptions(executor="allocation")).live([]) == set()
+
+
+@pytest.fixture
+def drive_idle_steps(tmp_path, monkeypatch):
+    """Return a function that makes a driver in a made-up allocation, whose steps only sleep."""
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(held, "run_client", lambda *_, **__: "7|RUNNING|9:00:00|n1|x")
+    monkeypatch.setattr(steps, "run_client", lambda *_: "")
+    monkeypatch.setattr(steps.LaunchSteps, "_build_script", lambda *_: "exec sleep 600")
+    drivers = []
+
+    def make(*jobs):
+        recipe = make_recipe(*jobs)
+        nodes = lay_out(recipe, str(tmp_path / "run"))
+        prepare_run(recipe, str(tmp_path / "run"), nodes, retry_failed=False, is_successor=False)
+        executor = AllocationExecutor(SITE)
+        executor.held = held.HeldAllocation(SITE, NodeSize(4, 10**9))
+        drivers.append(Driver(nodes, executor))
+        return drivers[0]
+
+    yield make
+    drivers[0].cancel()
+
+
+def test_the_notice_does_not_wait_for_the_driver(drive_idle_steps, tmp_path, monkeypatch):
+    driver = drive_idle_steps(make_job(tmp_path, "a"))
+    driver.tick()
+    (running,) = driver.executor._running.values()
+    driver.executor.held.notice_seconds = 10**6
+    wait_for(lambda: not running._is_running())
+    monkeypatch.setattr(steps, "ran_out_of_memory", lambda path: True)  # of a worker that was replaced
+    assert running.classify_end() == "timeout"
+
+
+@pytest.mark.parametrize("has_heartbeat", [False, True])
+def test_a_step_that_never_starts_is_ended(drive_idle_steps, tmp_path, monkeypatch, has_heartbeat):
+    monkeypatch.setattr(steps, "_START_SECONDS", 0)
+    driver = drive_idle_steps(make_job(tmp_path, "t", ranks=1))
+    driver.tick()
+    folder = driver.nodes["t"].folder
+    ((token, running),) = driver.executor._running.items()
+    if has_heartbeat:
+        folder.write_heartbeat(token, {"task": 0})
+    assert running.poll() == has_heartbeat
+    assert ("no task began" in folder.output_tail(token)) != has_heartbeat
+
+
+@pytest.mark.parametrize("failed", ["s", "t"])
+def test_a_trainer_and_its_samplers_leave_together(drive_idle_steps, tmp_path, failed):
+    jobs = make_job(tmp_path, "t", ranks=1), make_job(tmp_path, "s", trainer="t"), make_job(tmp_path, "a")
+    driver = drive_idle_steps(*jobs)
+    driver.tick()
+    assert len(driver.executor._running) == 3
+    driver._progress[failed].lost = True
+    driver.tick()
+    assert [each.job.name for each in driver.executor._running.values()] == ["a"]
+
+
+def test_memory_grows_to_that_of_a_node_once(drive_idle_steps, tmp_path, monkeypatch):
+    job = make_job(tmp_path, "a", resources={"memory_bytes": 8 * 10**8})
+    driver = drive_idle_steps(job)
+    folder = driver.nodes["a"].folder
+    folder.ensure_plan()
+    record = {"shard": 0, "outcome": "lost", "class": "oom", "memory_bytes": 8 * 10**8}
+    monkeypatch.setattr(type(folder), "recent_attempts", lambda *_: [record])
+    grown = replace(job.resources, memory_bytes=12 * 10**8)
+    launch = Launch(token="0123abcd", folder=folder, num_tasks=1, resources=grown)
+    assert driver.executor.fit(launch).asked.memory_bytes == 10**9
+    record["memory_bytes"] = 10**9
+    with pytest.raises(SubmissionError, match="too small"):
+        driver.executor.fit(launch)
+
+
+@pytest.mark.slow
+def test_a_changed_request_leaves_a_running_allocation_alone(fake_slurm, tmp_path, caplog):
+    recipe, job_id = hold_second_job(tmp_path)
+    recipe = make_recipe(*recipe.jobs[:2], make_job(tmp_path, "c", "b", resources={"memory_bytes": 10**8}))
+    run(tmp_path, recipe, retry_failed=True, on_change=lambda _: (tmp_path / "go").touch())
+    assert "applies from its next submission" in caplog.text
+    assert read_marks(tmp_path, "?-0", "job") == [job_id] * 3
 
 
 def test_a_chain_runs_without_a_driver_and_outlasts_killed_workers(cluster, tmp_path):

@@ -244,7 +244,7 @@ def _command(launch: Launch, chunk: LaunchChunk, whole_site: Site, view: HostVie
         step = srun_words(
             [chunk.pool or replace(parts[0], ranks=1)], replace(site, srun_args=()), words, view
         )
-        return "exec " + shlex.join(pool_step(step, chunk.pool) if chunk.pool else step)
+        return "exec " + shlex.join(pool_step(step) if chunk.pool else step)
     return "exec " + shlex.join([*_container_words(parts[0], site, view), *words])
 
 

@@ -30,15 +30,15 @@ def pool_flags(flags: Flags, pool: GangPart) -> Flags:
     return flags
 
 
-def pool_step(srun: Sequence[str], pool: GangPart) -> list[str]:
+def pool_step(srun: Sequence[str]) -> list[str]:
     """Return the ``srun`` command of a gang as that of pools, which outlive each other and a failed node."""
-    words = []
+    # Without a number of CPUs, a step has all those of its job. With one, it may get two threads of each
+    # of half the cores.
+    words = ["env", "-u", "SLURM_CPUS_PER_TASK", "-u", "SRUN_CPUS_PER_TASK", "-u", "SLURM_TRES_PER_TASK"]
     for word in srun:
         if word == "--kill-on-bad-exit=1":
             # Without --wait=0 a cluster's WaitTime would end the step soon after its first pool.
-            words += ["--kill-on-bad-exit=0", "--no-kill", "--wait=0"]
-        elif word.startswith("--cpus-per-task="):
-            words.append(f"--cpus-per-task={pool.cpus}")
-        else:
+            words += ["--kill-on-bad-exit=0", "--no-kill", "--wait=0", "--cpu-bind=none"]
+        elif not word.startswith("--cpus-per-task="):
             words.append(word)
     return words

@@ -8,6 +8,7 @@ worker may use what the others leave.
 import contextlib
 import os
 import signal
+import time
 from collections import defaultdict
 from collections.abc import Callable, Collection
 
@@ -17,6 +18,8 @@ __all__: list[str] = []
 
 _FULL_SHARE = 0.9
 """Share of the pool's memory from which it acts; the rest is for what workers allocate between two checks."""
+_RELEASE_SECONDS = 2.0
+"""Time for which a cgroup may still count the memory of a killed process."""
 
 
 class MemoryWatch:
@@ -34,17 +37,20 @@ class MemoryWatch:
         """Each process of the node -> the worker that it is or descends from; 0 for none."""
         self._killed: set[int] = set()
         self._num_kernel_kills = system.count_oom_kills()
+        self._cgroup = system.find_memory_cgroup()
+        self._released_at = 0.0
 
     def check(self, workers: Collection[int]) -> list[int]:
         """Kill the largest processes of the largest workers until the rest fits; return those workers."""
         self._find_owners(workers)
-        sizes = self._measure(workers, system.read_process_bytes)
+        sizes = self._measure(workers, _read_resident_bytes)
         if not self._choose_victims(sizes):
             return []
         # The quick measure counts the pages of a process once more in each of its forks.
         victims = self._choose_victims(self._measure(workers, system.read_proportional_bytes))
         for pid in victims:
             _kill(pid)
+            self._released_at = time.monotonic() + _RELEASE_SECONDS
         self._killed.update(victims)
         return [self._owners[pid] for pid in victims]
 
@@ -82,17 +88,29 @@ class MemoryWatch:
                 sizes[owner][pid] = read(pid)
         return list(sizes.values())
 
+    def _measure_cgroup_excess(self) -> float:
+        """Return the bytes to free in the job's cgroup, which also holds other steps and files in memory."""
+        if self._cgroup is None or time.monotonic() < self._released_at:
+            return 0.0
+        limit, folder = self._cgroup
+        return system.read_cgroup_bytes(folder) - _FULL_SHARE * limit
+
     def _choose_victims(self, sizes: list[dict[int, int]]) -> list[int]:
         total = sum(sum(processes.values()) for processes in sizes)
+        excess = max(total - self._max_bytes, self._measure_cgroup_excess())
         victims = []
         for processes in sorted(sizes, key=lambda processes: -sum(processes.values())):
-            if total <= self._max_bytes or sum(processes.values()) <= self._worker_bytes:
+            if excess <= 0 or sum(processes.values()) <= self._worker_bytes:
                 break
             # As the kernel would choose: a worker outlives an isolated attempt, and names its document.
             largest = max(processes, key=processes.__getitem__)
             victims.append(largest)
-            total -= processes[largest]
+            excess -= processes[largest]
         return victims
+
+
+def _read_resident_bytes(pid: int) -> int:
+    return system.read_process_bytes(pid) + system.read_shared_bytes(pid)
 
 
 def _kill(pid: int) -> None:

@@ -5,12 +5,13 @@ for each core. They take shards by leases as all tasks do. The pool needs none o
 """
 
 import argparse
+import contextlib
 import logging
 import os
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from tokenmill import storage, system
@@ -71,6 +72,10 @@ class WorkerPool:
         self._lost_shards: set[int] = set()
         self._started = self._last_busy = time.monotonic()
         self._is_complete = False
+        self._probe = 0
+        """Id of the process that looks for the manifest, or 0."""
+        self._probe_at = self._started + folder.job.resources.lease_seconds
+        self._kill_at = float("inf")
 
     def run(self, num_workers: int) -> int:
         """Run workers until all have ended; return an exit code as a worker does."""
@@ -89,6 +94,7 @@ class WorkerPool:
             for pid in self._memory.check(self._workers):
                 _log.warning("memory is nearly full: task %d has the most", self._workers[pid].place.index)
             self._collect_ended()
+            self._check_completion()
             self._dismiss_standby()
         return self._choose_exit_code()
 
@@ -102,13 +108,14 @@ class WorkerPool:
         _log.warning("%d workers need %d GPUs each, but %d are visible", num_workers, num_gpus, len(ids))
         return [gpus for gpus in shares if gpus] or [ids]
 
-    def _start(self, member: _PoolWorker) -> None:
+    def _start(self, member: _PoolWorker, prepare: Callable[[], None] = lambda: None) -> None:
         parent = os.getpid()
         sys.stdout.flush()
         if pid := os.fork():
             self._workers[pid] = member
             return
         system.end_with_parent(parent)
+        prepare()
         worker.show_gpus(member.gpus)
         url = self._folder.at("submissions", member.place.launch, f"task-{member.place.index}.out")
         worker.redirect_output(str(storage.local_path(url)))
@@ -134,20 +141,34 @@ class WorkerPool:
             code = os.waitstatus_to_exitcode(status)
             if member.link.has_returned.value:
                 self._exit_codes.add(code)
-                self._check_completion()
+                self._probe_at = 0.0
+            elif self._is_complete:
+                self._memory.kill_orphans(pid)
             else:
                 self._memory.kill_orphans(pid)
                 is_oom = code == -signal.SIGKILL and self._memory.ran_out_of_memory(pid)
                 self._handle_death(member, code, is_oom=is_oom)
 
     def _check_completion(self) -> None:
-        """Interrupt the second attempts at stragglers once the job is complete."""
-        try:
-            if not self._is_complete and storage.exists(self._folder.at(MANIFEST_JSON)):
-                self._is_complete = True
+        """Interrupt the second attempts at stragglers once the job is complete; a lease later kill them."""
+        now = time.monotonic()
+        lease_seconds = self._folder.job.resources.lease_seconds
+        if self._probe:
+            has_ended, status = os.waitpid(self._probe, os.WNOHANG)
+            if has_ended:
+                self._probe = 0
+                self._is_complete = status == 0
+            if self._is_complete:
                 self._send(signal.SIGUSR2)
-        except (TokenmillError, OSError) as error:  # an outage must not end the workers
-            _log.warning("the job's folder cannot be read: %s", error)
+                self._kill_at = now + lease_seconds
+        elif now >= self._kill_at:  # native code and exit handlers do not see the interruption
+            _log.warning("the job is complete, so its last %d workers here are killed", len(self._workers))
+            self._send(signal.SIGKILL)
+            self._kill_at = float("inf")
+        elif now >= self._probe_at and self._workers and not self._is_complete:
+            self._probe_at = now + lease_seconds
+            with contextlib.suppress(OSError):  # a failed fork must not end the workers
+                self._probe = _start_probe(self._folder.at(MANIFEST_JSON))
 
     def _handle_death(self, member: _PoolWorker, code: int, *, is_oom: bool) -> None:
         task = member.place.index
@@ -159,20 +180,25 @@ class WorkerPool:
         if self._stop.requested() and not is_oom:  # only SLURM knows why the allocation ends
             self._exit_codes.add(worker.EXIT_STOPPED)
             return
-        try:
-            self._record_death(task, shard, "oom" if is_oom else "killed")
-        except (TokenmillError, OSError) as error:  # the driver classifies the attempt when the launch ends
-            _log.warning("the end of task %d cannot be recorded: %s", task, error)
+
+        def record() -> None:  # left to the replacement, since the storage may stall
+            try:
+                self._record_death(task, shard, "oom" if is_oom else "killed")
+            except (TokenmillError, OSError) as error:  # the driver does it when the launch ends
+                _log.warning("the end of task %d cannot be recorded: %s", task, error)
+
         num_tasks = member.place.num_tasks
         if task // num_tasks >= MAX_REPLACEMENTS or not self._stop.leaves(0.0):
             _log.warning("task %d is not replaced", task)
+            record()
             self._exit_codes.add(worker.EXIT_FAILED)
             return
         # Under the old number, its heartbeats would keep the leases of the dead worker alive.
         place = replace(member.place, index=task + num_tasks)
         _log.info("task %d replaces task %d", place.index, task)
         # A shard that needs more memory is left to the end, when the other workers have returned theirs.
-        self._start(_PoolWorker(place, member.gpus, SharedLink(inherited_shard=-1 if is_oom else shard)))
+        link = SharedLink(inherited_shard=-1 if is_oom else shard)
+        self._start(_PoolWorker(place, member.gpus, link), record)
 
     def _record_death(self, task: int, shard: int, kind: str) -> None:
         """Classify the attempt of a dead worker, and let its leases expire at once."""
@@ -204,6 +230,22 @@ class WorkerPool:
         if has_failures or self._lost_shards - self._folder.done():
             return worker.EXIT_FAILED
         return max(self._exit_codes, default=worker.EXIT_DONE)
+
+
+def _start_probe(url: str) -> int:
+    """Start a process that exits with 0 if a file exists, and return its id.
+
+    A stalled file system must not stop the pool's loop, and a thread would make its forks unsafe.
+    """
+    parent = os.getpid()
+    if pid := os.fork():
+        return pid
+    exists = False
+    try:
+        system.end_with_parent(parent)
+        exists = storage.exists(url)
+    finally:
+        os._exit(0 if exists else 1)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

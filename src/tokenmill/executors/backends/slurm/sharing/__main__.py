@@ -19,7 +19,6 @@ from tokenmill.executors.control.polling import poll_until_done
 from tokenmill.executors.graph import Node
 from tokenmill.executors.launch import STOPPED_MARK, Launch, record_intent
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.planning.groups import find_trainer
 from tokenmill.executors.sites.site import Site
 from tokenmill.values import build
 
@@ -35,6 +34,8 @@ class _GroupExecutor(AllocationExecutor):
         super().__init__(build(Site, record["site"], "allocation.json"))
         self.held = HeldAllocation(self.site, NodeSize(**record["node"]))
         self._token = record["token"]
+        # Only SLURM ends this driver, and its KillWait or GraceTime may leave the time for a checkpoint.
+        self._gang_grace_seconds = max(self._gang_grace_seconds, self.site.signal_seconds)
 
     def _record(self, launch: Launch) -> None:
         _log.info("job %s starts %d tasks; see %s", launch.folder.job.name, launch.num_tasks, launch.url)
@@ -62,14 +63,8 @@ def drive_group(url: str) -> int:
         )
     executor = _GroupExecutor(record)
     driver = Driver(nodes, executor)
-    has_samplers = any(find_trainer(node.job) for node in nodes.values())
-
-    def is_blocked() -> bool:  # a trainer and its samplers would hold the nodes while one waits for the other
-        return has_samplers and bool(driver.failures())
-
     try:
-        poll_until_done(driver, folder.run_url, lambda statuses: None, is_blocked)
-        driver.cancel()
+        poll_until_done(driver, folder.run_url, lambda statuses: None, None)
     except KeyboardInterrupt:
         return worker.EXIT_STOPPED
     except JobError:

@@ -1,7 +1,9 @@
 """Tasks as steps of the SLURM allocation that the driver runs in."""
 
+import bisect
 import logging
 import shlex
+import sys
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,6 +16,8 @@ from tokenmill.executors.backends.slurm.executor import check_folder
 from tokenmill.executors.backends.slurm.sharing.held import HeldAllocation
 from tokenmill.executors.backends.slurm.sharing.room import NodeShare, place_tasks
 from tokenmill.executors.backends.slurm.sharing.steps import LaunchSteps, cancel_orphans
+from tokenmill.executors.control.postmortem import next_resources
+from tokenmill.executors.failures import GROWTH
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.nodes.exclusions import excluded_nodes
@@ -53,6 +57,7 @@ class AllocationExecutor:
         self._ends: dict[str, str] = {}
         self._suspects_nodes = False
         self._fitted: list[NodeShare] = []
+        self._gang_grace_seconds = _GRACE_SECONDS
 
     @cached_property
     def held(self) -> HeldAllocation:
@@ -92,10 +97,37 @@ class AllocationExecutor:
                 got="the tasks have stopped, and what they have saved is kept",
                 fix=f"in the next allocation: tokenmill resume {shlex.quote(launch.folder.run_url)}",
             )
-        self._fitted = [] if self.held.is_ending else self._choose_shares(launch)
+        self._fitted = []
+        if not self.held.is_ending:
+            launch = self._cap_growth(launch)
+            self._fitted = self._choose_shares(launch)
         seconds = int(max(1, min(self.held.seconds_left, _NO_LIMIT_SECONDS)))
         resources = replace(launch.asked, time_seconds=seconds)
         return replace(launch, num_tasks=_count(self._fitted), resources=resources)
+
+    def _cap_growth(self, launch: Launch) -> Launch:
+        """Cut memory that has grown beyond the nodes to what they have, unless that was too little too."""
+        folder = launch.folder
+        own = folder.job.resources
+        sizes = range(own.memory_bytes + 1, launch.asked.memory_bytes + 1)
+        partners = self._find_partners(launch) if sizes else []
+
+        def is_too_large(size: int) -> bool:
+            job = replace(folder.job, resources=replace(launch.asked, memory_bytes=size))
+            try:
+                self._check_size([job, *partners])
+            except SubmissionError:
+                return True
+            return False
+
+        if not sizes or not is_too_large(sizes[-1]):
+            return launch
+        cap = own.memory_bytes + bisect.bisect_left(sizes, True, key=is_too_large)
+        shards = sorted(set(range(folder.num_shards() or 0)) - folder.done() - folder.quarantined().keys())
+        unbounded = next_resources(folder, shards, replace(own, max_memory_bytes=sys.maxsize))
+        if unbounded.memory_bytes >= int(GROWTH * cap):
+            return launch
+        return replace(launch, resources=replace(launch.asked, memory_bytes=cap))
 
     def _choose_shares(self, launch: Launch) -> list[NodeShare]:
         job = replace(launch.folder.job, resources=launch.asked)
@@ -201,11 +233,12 @@ class AllocationExecutor:
     def cancel(self, launches: Sequence[Launch]) -> None:
         """Ask the tasks to save and stop, and end them after a grace period."""
         cancelled = [self._running.pop(each.token) for each in launches if each.token in self._running]
-        deadline = time.monotonic() + _GRACE_SECONDS
+        began = time.monotonic()
         for steps in cancelled:
             steps.request_stop()
         for steps in cancelled:
-            steps.end(deadline)
+            seconds = self._gang_grace_seconds if steps.job.layout == "gang" else _GRACE_SECONDS
+            steps.end(began + seconds)
             self._suspects_nodes |= steps.has_failed()
 
     def preview(self, launch: Launch) -> list[str]:

@@ -8,6 +8,7 @@ import contextlib
 import shlex
 import signal
 import subprocess
+import threading
 import time
 from collections.abc import Collection, Sequence
 
@@ -30,6 +31,7 @@ from tokenmill.executors.launch import Launch
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.sites import container
 from tokenmill.executors.sites.site import Site
+from tokenmill.executors.waiting.clock import AwakeClock
 from tokenmill.executors.worker import EXIT_DONE, EXIT_STOPPED, VISIBLE_GPUS
 
 __all__: list[str] = []
@@ -38,6 +40,9 @@ _KEPT = ("SLURM_CONF", "SLURM_JOB_", "SLURM_JWT", "SLURM_MPI_TYPE", "SLURM_NETWO
 """Prefixes of SLURM's variables that srun gets. Others would give every step the shape of the whole job."""
 _KILL_SECONDS = 2.0
 _MAX_GPUS = 16
+_START_SECONDS = 1800.0
+"""Time in which the first task must begin; it allows for the pull of a large image."""
+_TIMER_SECONDS = 0.5
 
 
 class LaunchSteps:
@@ -51,20 +56,34 @@ class LaunchSteps:
         self._held = held
         self._path = storage.local_path(launch.url)
         self._is_asked = False
+        self._notice_lock = threading.Lock()
+        self._awake_seconds = 0.0
+        self._is_start_checked = False
         self._view = container.HostView()
         if image := self._site.container:
             if container.missing_image(image):
                 raise image_error(image, self._site)
             self._view = host_view(image, self._site, launch.folder.run_url, None, active_snapshot())
             container.write_wrapper(image, self._view)
-        alike: dict[int, list[NodeShare]] = {}
+        alike: dict[tuple[int, int], list[NodeShare]] = {}
         for share in shares:
-            alike.setdefault(share.num_tasks, []).append(share)
+            pool_bytes = share.max_memory_bytes if self.job.layout == "array" else 0
+            alike.setdefault((share.num_tasks, pool_bytes), []).append(share)
         self._processes: list[subprocess.Popen[bytes]] = []
         first_task = 0
-        for per_node, group in alike.items():
+        for (per_node, _), group in alike.items():
             self._start(self._build_script(group, first_task))
             first_task += per_node * len(group)
+        threading.Thread(target=self._keep_time, name="notice", daemon=True).start()
+
+    def _keep_time(self) -> None:
+        """Give the notice before the time limit, also while the driver sleeps or waits for the storage."""
+        clock = AwakeClock()
+        while self._is_running():
+            self._awake_seconds = clock()
+            if self._held.is_ending:
+                self.request_stop()
+            time.sleep(_TIMER_SECONDS)
 
     def _build_script(self, shares: Sequence[NodeShare], first_task: int) -> str:
         site = self._site
@@ -103,7 +122,7 @@ class LaunchSteps:
         if self.job.layout == "array":
             words += ["--first-task", str(first_task), "--workers", str(shares[0].num_tasks)]
             words += ["--nodes-per-job", str(len(shares))]
-            words += ["--memory-bytes", str(min(share.max_memory_bytes for share in shares))]
+            words += ["--memory-bytes", str(shares[0].max_memory_bytes)]
         return words
 
     def _start(self, script: str) -> None:
@@ -126,11 +145,25 @@ class LaunchSteps:
         self._processes.append(process)
 
     def poll(self) -> bool:
-        """Return whether a step runs; stop the tasks if time is up or a gang has lost a node."""
+        """Return whether a step runs; end the steps if time is up, none starts or a gang has lost a node."""
         if (self.job.layout == "gang" and self._has_lost_node()) or self._held.seconds_left <= 0:
             self.end(0.0)
-        elif self._held.is_ending:
-            self.request_stop()
+        elif self._awake_seconds >= _START_SECONDS and not self._is_start_checked:
+            self._check_start()
+            self._is_start_checked = True
+        return self._is_running()
+
+    def _check_start(self) -> None:
+        folder = self._launch.folder
+        if folder.started_tasks(self._launch.token) or folder.attempt_files.has_begun(self._launch.token):
+            return
+        self.end(0.0)
+        with (self._path / "step0.out").open("a", encoding="utf-8") as log:
+            log.write(
+                f"no task began in {_START_SECONDS:.0f} s: srun, the site's setup or a container hangs\n"
+            )
+
+    def _is_running(self) -> bool:
         return any(process.poll() is None for process in self._processes)
 
     def has_failed(self) -> bool:
@@ -142,15 +175,16 @@ class LaunchSteps:
 
     def request_stop(self) -> None:
         """Ask the tasks, once, to save and stop."""
-        if self._is_asked:
-            return
+        with self._notice_lock:
+            self._is_asked = self._is_asked or self._send_notice()
+
+    def _send_notice(self) -> bool:
         notice = container.notice_signal(self._site.container)
         if notice != "USR1":  # srun passes on no other
-            self._is_asked = _signal_steps(self._held.job_id, [self._launch.token], notice)
-            return
-        self._is_asked = True
+            return _signal_steps(self._held.job_id, [self._launch.token], notice)
         for process in self._processes:
             process.send_signal(signal.SIGUSR1)
+        return True
 
     def end(self, deadline: float) -> None:
         """Wait for the steps until a monotonic time, and then kill them."""
@@ -166,12 +200,15 @@ class LaunchSteps:
 
     def classify_end(self) -> str:
         """Return the failure class of the attempts that ended with the steps."""
+        kind = "timeout" if self._held.is_ending else ""
+        if self._has_lost_node():
+            kind = "node"
+        if kind and self.job.layout == "array":  # a pool outlives the kills that its log tells of
+            return kind
         with contextlib.suppress(OSError):  # the logs of a complete job may have been folded
             if any(map(ran_out_of_memory, self._path.glob("step*.out"))):
                 return "oom"
-        if self._has_lost_node():
-            return "node"
-        return "timeout" if self._held.is_ending else ""
+        return kind
 
 
 def build_prologue(shares: Sequence[NodeShare]) -> str:
