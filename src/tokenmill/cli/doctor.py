@@ -81,9 +81,11 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
     section = str(named[-1].value) if named else ""
     size = _find_size(site, section, options)
     trial = storage.join(run_dir, f"sbatch-refused-{started:.0f}.txt")
-    if isinstance(executor, SlurmExecutor):
-        place = executor.site.for_kind(has_gpus=size.has_gpus, section=section)
-        gang_site = with_trial(size.spread(place), executor.fitted_site, trial)
+    if site:
+        place = site.for_kind(has_gpus=size.has_gpus, section=section)
+        gang_site = with_trial(
+            size.spread(place), SlurmExecutor(site, only_look=options.dry_run).fitted_site, trial
+        )
         executor = SlurmExecutor(gang_site, only_look=options.dry_run)
     own = [Override.from_value(f"jobs.doctor.resources.{key}", n) for key, n in size.resources().items()]
     own.append(Override.from_value("jobs.doctor.config.started", str(started)))

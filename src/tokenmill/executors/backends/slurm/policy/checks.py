@@ -119,7 +119,8 @@ def _list_excesses(parts: Sequence[TresRequest]) -> list[_Excess]:
     for part in parts:
         # It is enough that one of several partitions takes it.
         options = [list(_compare(part, parts, place)) for place in part.places.values()]
-        excesses += min(options, key=lambda found: (any(each.is_final for each in found), len(found)))
+        mildest = min(options, key=lambda found: (any(each.is_final for each in found), len(found)))
+        excesses += mildest
     return excesses
 
 

@@ -9,8 +9,9 @@ from tokenmill import storage
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors.backends.slurm.client import run_client
-from tokenmill.executors.backends.slurm.limits import MEGABYTE, count_gpus, seconds_of
+from tokenmill.executors.backends.slurm.limits import MEGABYTE, count_gpus
 from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
+from tokenmill.executors.backends.slurm.policy.user_limits import seconds_of
 from tokenmill.executors.backends.slurm.supervisor.allocation import find_node_faults
 from tokenmill.executors.sites.hostlist import expand_hostlist
 from tokenmill.executors.sites.site import Site
