@@ -31,6 +31,12 @@ def node_of(pid: int) -> str:
     return environment_of(pid).get("SLURMD_NODENAME", "")
 
 
+def _parent_of(pid: int) -> int:
+    """Parent of a process; 0 if it is gone."""
+    fields = read_or_empty(Path(f"/proc/{pid}/stat")).rpartition(")")[2].split()
+    return int(fields[1]) if fields else 0
+
+
 def marked_processes(variable: str, *values: str) -> list[int]:
     """Running processes in whose environment a variable has one of some values."""
     pids = [int(path.name) for path in Path("/proc").glob("[0-9]*")]
@@ -150,7 +156,11 @@ class Cluster:
     def kill_node(self, node: str, *, zombie: bool = False) -> None:
         """Kill a node's daemon and, unless they are to live on as zombies, its tasks."""
         self.kill(f"slurmd.{node}")
-        for pid in [] if zombie else self.node_processes(node):
+        pids = [] if zombie else self.node_processes(node)
+        # These go first, or they would report the end of their tasks. SLURM 26.05 clears their environment.
+        parents = {_parent_of(pid) for pid in pids}
+        steps = [pid for pid in parents if read_or_empty(Path(f"/proc/{pid}/comm")).startswith("slurmstepd")]
+        for pid in [*steps, *pids]:
             kill(pid)
 
     def lose_tasks(self, pids: Iterable[int], num_others: int) -> int:

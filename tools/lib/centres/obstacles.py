@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from lib.centres.pause import RELEASE
-from lib.cluster import Cluster, is_dead, kill
+from lib.centres.pause import RELEASE, VARIABLE
+from lib.cluster import Cluster, kill, marked_processes
 from lib.program import Row, new_row
 from lib.runs import wait_until
 
@@ -37,7 +37,7 @@ class ObstacleCourse:
     messages: list[dict[str, Any]]
     """The messages that the user's webhook has received."""
     has_failed: Callable[[], bool]
-    """Whether the user's command has failed."""
+    """Whether the user's command has failed, or the program is interrupted."""
     rows: list[Row] = field(default_factory=list)
 
     def disturb_workers(self) -> None:
@@ -45,12 +45,12 @@ class ObstacleCourse:
         self.expect("three workers", lambda: len(self._find_workers()) >= 3)
         # Without a pool, a worker's death is noticed only when its shard is taken over or its launch ends.
         with (
-            self._alerting("killed workers", "worker_lost", "was killed|has died"),
+            self._alerting("killed workers", "worker_lost", "was killed"),
             self._alerting("a lost node of workers", "worker_lost", "lost its node|has died"),
         ):
             for pid in sorted(self._find_workers())[:2]:
                 kill(pid)
-            wait_until(lambda: bool(self.messages), _POOL_SECONDS, step=0.5)
+            wait_until(lambda: any(self.run.glob("events/worker_lost-*")), _POOL_SECONDS, step=0.5)
             self._lose_node(min(self._find_workers().values()))
             (self.pauses / RELEASE).touch()
 
@@ -104,7 +104,8 @@ class ObstacleCourse:
 
     def _find_workers(self) -> dict[int, str]:
         """Return the nodes of the paused workers, by process id."""
-        paths = [path for path in self.pauses.glob("*.json") if not is_dead(int(path.stem))]
+        ours = marked_processes(VARIABLE, str(self.pauses))  # a dead worker's id may be another's by now
+        paths = [path for path in self.pauses.glob("*.json") if int(path.stem) in ours]
         return {int(path.stem): json.loads(path.read_text())["node"] for path in paths}
 
     def _await_step(self, step: int) -> Any:
@@ -120,7 +121,9 @@ class ObstacleCourse:
     def _lose_node(self, node: str) -> None:
         """Kill all processes of a node, and boot it again once SLURM has noticed."""
         self.cluster.kill_node(node)
-        self.expect(f"{node} to be down", lambda: "down" in self.cluster.client("sinfo", "-h", "-n", node))
+        self.expect(
+            f"{node} to be down", lambda: "Not responding" in self._administer(f"sinfo -n {node} -o %E")
+        )
         if problem := self.cluster.start():
             raise StuckRunError(problem)
 
