@@ -353,4 +353,7 @@ def load_site(name: str) -> Site:
     """
     url = find("site", name, "slurm")
     values = config.load_yaml(url)
-    return config.build(Site, {"name": Path(url).stem, **values.mapping}, values.place)
+    site = config.build(Site, {"name": Path(url).stem, **values.mapping}, values.place)
+    if "max_tasks" in values.mapping and site.worker_limit is None:  # the file gives the default's value
+        return replace(site, max_packed_workers=site.max_tasks)
+    return site

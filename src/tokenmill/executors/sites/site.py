@@ -77,8 +77,8 @@ class Site:
     """The container of all workers; none: they run on the host."""
     max_array_size: int = 0
     """Largest array of the cluster; 0: ask ``scontrol show config``."""
-    max_tasks: int | None = added(None)
-    """Maximum workers in one launch of a job, packed or not; null: 1,000, or more if they are packed."""
+    max_tasks: int = DEFAULT_MAX_TASKS
+    """Maximum array tasks in one launch of a job; if it is given, also the maximum of packed workers."""
     srun_args: tuple[str, ...] = ()
     """Further arguments of ``srun`` for gangs."""
     flags: Mapping[str, str | bool] = field(default_factory=dict)
@@ -111,6 +111,8 @@ class Site:
     """Jobs of a user that may run at once; 0: ask SLURM."""
     packing: Literal["auto", "always", "never"] = added("auto")
     """Whether a SLURM job of an array runs many workers; auto: where nodes are whole or jobs are limited."""
+    max_packed_workers: int = added(0)
+    """Maximum packed workers in one launch of a job; 0: ``max_tasks`` if that is given."""
     billing_weights: Mapping[str, float | str] = added_mapping()
     """Weights as in SLURM's TRESBillingWeights, or of a whole ``node``; empty: ask SLURM."""
     nodes_can_submit: bool = added(True)
@@ -139,7 +141,7 @@ class Site:
         self._adopt_cluster_flag()
         check_flags(self.flags, f"site {self.name}, flags")
         check_weights(self.billing_weights)
-        check_range(self, *NUMBERS, "long_wait_seconds", at_least=0)
+        check_range(self, *NUMBERS, "long_wait_seconds", "max_packed_workers", at_least=0)
         self._check_sections()
 
     def _adopt_cluster_flag(self) -> None:
@@ -206,9 +208,11 @@ class Site:
         return [self.for_kind(has_gpus=kind, section=name) for name in names for kind in (False, True)]
 
     @property
-    def max_array_tasks(self) -> int:
-        """Maximum SLURM jobs in one launch of a job."""
-        return DEFAULT_MAX_TASKS if self.max_tasks is None else self.max_tasks
+    def worker_limit(self) -> int | None:
+        """Maximum packed workers in one launch of a job; None if the site gives none."""
+        if self.max_packed_workers:
+            return self.max_packed_workers
+        return None if self.max_tasks == DEFAULT_MAX_TASKS else self.max_tasks
 
     @property
     def mentions_gpus(self) -> bool:

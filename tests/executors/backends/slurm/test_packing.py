@@ -30,6 +30,7 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.forecast import bound_resources
 from tokenmill.executors.sites.container import Container
 from tokenmill.executors.sites.site import Site
+from tokenmill.recipes import load_site
 
 GB = 10**9
 WHOLE = NodeSize(128, 256 * GB, 4, is_whole=True)
@@ -217,3 +218,18 @@ def test_pools_on_a_real_cluster(real_slurm, tmp_path, max_jobs):
     assert len(launches_of(folder)) == 1
     assert len({record["scheduler_id"] for record in folder.attempts()}) == (1 if max_jobs else 2)
     assert [record["class"] for record in folder.attempts() if record["outcome"] == "lost"] == ["killed"]
+
+
+@pytest.mark.parametrize(
+    ("text", "max_tasks", "limit"),
+    [
+        ("partition: cpu", 1000, None),
+        ("max_tasks: 1000", 1000, 1000),
+        ("max_tasks: 50", 50, 50),
+        ("max_tasks: 50\nmax_packed_workers: 6400", 50, 6400),
+    ],
+)
+def test_a_given_max_tasks_limits_packed_workers(tmp_path, text, max_tasks, limit):
+    (tmp_path / "site.yaml").write_text(text)
+    site = load_site(str(tmp_path / "site.yaml"))
+    assert (site.max_tasks, site.worker_limit) == (max_tasks, limit)

@@ -224,8 +224,8 @@ class SlurmExecutor(SlurmQueue):
     def limits(self) -> list[str]:
         """Limits on submissions, each with its source."""
         size, source = self._array_limit
-        tasks = f"{self.site.max_array_tasks:,} tasks in a launch of a job"
-        note = "" if self.site.max_tasks else " (the default, which packed workers may exceed)"
+        tasks = f"{self.site.max_tasks:,} tasks in a launch of a job"
+        note = "" if self.site.worker_limit else " (the default, which packed workers may exceed)"
         return [
             f"at most {tasks}: max_tasks of site {self.site.name}{note}",
             f"at most {size:,} tasks in an array: {source}",
@@ -244,7 +244,7 @@ class SlurmExecutor(SlurmQueue):
 
     def num_tasks(self, wanted: int) -> int:
         """At most the site's limit."""
-        return min(wanted, self.site.max_array_tasks)
+        return min(wanted, self.site.max_tasks)
 
     @on_its_cluster
     def count_tasks(self, resources: Resources, num_shards: int) -> int:
@@ -263,7 +263,7 @@ class SlurmExecutor(SlurmQueue):
 
     def free_slots(self) -> int:
         """As many as the site allows: SLURM queues what cannot start."""
-        return self.site.max_array_tasks
+        return self.site.max_tasks
 
     def scripts(self, launch: Launch) -> list[tuple[LaunchChunk, str]]:
         """Every chunk with its batch script."""

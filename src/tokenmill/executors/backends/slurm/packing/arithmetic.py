@@ -122,6 +122,8 @@ class PackingRules:
     node: NodeSize
     is_forced: bool = False
     """Whether to pack also where nodes are shared and jobs are plenty."""
+    max_launch_jobs: int = 0
+    """SLURM jobs of one launch; 0: as many as ``max_tasks``."""
     max_tasks: int | None = None
     """The site's limit on workers, if it states one."""
     max_running: float = math.inf
@@ -135,7 +137,7 @@ class PackingRules:
     @property
     def _max_array_tasks(self) -> int:
         """Each could take a node, so a packed launch has at most so many nodes too."""
-        return self.max_tasks or DEFAULT_MAX_TASKS
+        return self.max_launch_jobs or self.max_tasks or DEFAULT_MAX_TASKS
 
     def count_tasks(self, resources: Resources, num_shards: int) -> int:
         """Return the number of workers to launch for some shards."""

@@ -33,7 +33,7 @@ def count_tasks(site: Site, cluster: ClusterFacts, resources: Resources, num_sha
     """Return the workers of an array's launch, which exceed its SLURM jobs if they are packed."""
     wanted = resources.tasks_for(num_shards)
     if wanted <= 1 or site.for_job(resources).packing == "never":
-        return min(wanted, site.max_array_tasks)
+        return min(wanted, site.max_tasks)
     cluster = _if_answering(cluster)
     return find_rules(site, cluster, resources).count_tasks(
         _size_worker(site, cluster, resources), num_shards
@@ -106,7 +106,8 @@ def find_rules(site: Site, cluster: ClusterFacts, resources: Resources) -> Packi
     rules = PackingRules(
         node=node_size(site, cluster, resources),
         is_forced=site.packing == "always",
-        max_tasks=site.max_tasks,
+        max_launch_jobs=site.max_tasks,
+        max_tasks=site.worker_limit,
         max_running=min(site.max_jobs or math.inf, user.max_jobs),
         max_queued=user.max_submit,
     )

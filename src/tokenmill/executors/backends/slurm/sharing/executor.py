@@ -72,11 +72,11 @@ class AllocationExecutor:
 
     def num_tasks(self, wanted: int) -> int:
         """At most the limit that the site states; ``fit`` cuts them to the nodes."""
-        return min(wanted, self.site.max_tasks or wanted)
+        return min(wanted, self.site.worker_limit or wanted)
 
     def free_slots(self) -> int:
         """Never none, since ``fit`` decides which job waits."""
-        return self.site.max_array_tasks
+        return self.site.max_tasks
 
     def fit(self, launch: Launch) -> Launch:
         """As ``FitsLaunches.fit``.

@@ -79,7 +79,7 @@ class SlurmGroups:
         if site.share_allocations == "never" or not storage.is_local(launch.url):
             return False
         rules, _ = self._find_limits(launch)
-        is_limited = min(rules.max_running, rules.max_queued) < site.max_array_tasks
+        is_limited = min(rules.max_running, rules.max_queued) < site.max_tasks
         is_useful = site.packing != "never" and (rules.node.is_whole or is_limited)
         if not (is_useful or site.share_allocations == "always"):
             return False
