@@ -293,3 +293,16 @@ def test_a_plan_bills_whole_nodes(lab: Lab, tmp_path: Path, values: str, num_nod
     node_hours = summary["task_core_hours"] / (1 if num_nodes == 4 else 2)
     assert summary["billing_hours"] == {"lab": pytest.approx(node_hours, rel=0.05)}
     assert summary["core_hours"] == pytest.approx(128 * summary["billing_hours"]["lab"])
+    assert "write cpu_jobs: {partition" in " ".join(summary["warnings"])
+    if num_nodes == 1:
+        assert summary["core_hours"] == pytest.approx(128 * summary["seconds"] / 3600)
+        assert "allocation has 128 cores" in summary["runs_on"]
+        (tmp_path / "s.yaml").write_text(site.replace("{", "{core_hour_cost: 0.000001, ", 1))
+        details = CliRunner().invoke(app, [*words, "--details"]).output
+        assert "the core-hours of a are those of the allocation that 2 jobs share" in details
+        assert "less than 0.01 for" in details
+
+
+def test_the_title_names_the_weights_of_a_site() -> None:
+    assert "site's billing_weights" in bill_title({"is_estimate": False, "has_site_weights": True})
+    assert bill_title({"is_estimate": False}).endswith("accounting")

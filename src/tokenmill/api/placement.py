@@ -12,7 +12,7 @@ import yaml
 from tokenmill import config, recipes, storage, system
 from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.executors.backends.capabilities import ChecksMachine, HasSite
+from tokenmill.executors.backends.capabilities import ChecksMachine, HasLimitPolicy, HasSite
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.backends.mpi.executor import MpiExecutor
 from tokenmill.executors.backends.processes import ProcessesExecutor
@@ -29,6 +29,7 @@ from tokenmill.executors.sites.user_settings import with_user_settings
 from tokenmill.executors.submissions import warn_once
 from tokenmill.executors.worker import redactor
 from tokenmill.operations.cost import Prices, record_prices
+from tokenmill.recipes.loading import locate_site
 from tokenmill.values import plain
 
 __all__ = ["PlacementOptions"]
@@ -116,6 +117,8 @@ def make_executor(
     if placement.site or _is_required(parameters.get("site")):
         offered["site"] = _load_site(placement, needs_site=needs_site)
     executor = _construct(cls, name, {key: value for key, value in offered.items() if key in parameters})
+    if needs_site and placement.site and isinstance(executor, HasLimitPolicy):
+        executor.limit_policy.site_file = locate_site(placement.site)
     if isinstance(executor, ChecksMachine):
         executor.check()
     return executor

@@ -355,9 +355,12 @@ def _stopped_message(folder: JobFolder, launch: str, reason: str) -> str:
 
 def missing_log_hint(folder: JobFolder, launch: str) -> str:
     """The likely cause, if a launch has left SLURM's queue without any log; else empty."""
-    has_log = any(name.endswith(".out") for name in storage.list_names(folder.at("submissions", launch)))
+    names = storage.list_names(folder.at("submissions", launch))
+    has_log = any(name.endswith(".out") for name in names)
     if has_log or not submission_of(folder, launch) or folder.attempt_files.has_begun(launch):
         return ""
+    if "chunk0.sbatch" in names and "receipt0.json" not in names:
+        return "its last submission was refused or interrupted"
     return (
         "SLURM has not even created a log, so unless the job was cancelled in the queue, its node cannot "
         "write to the run folder: --run-dir must be shared and writable there, not /tmp or a read-only home"

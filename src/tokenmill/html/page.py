@@ -12,6 +12,7 @@ from tokenmill.html.stylesheet import STYLE
 
 __all__ = ["figure_grid", "meter", "table"]
 
+_COUNTED_UNITS = ("shards", "documents", "tokens", "files")
 _MAX_ROWS = 60
 _MAX_CHARACTERS = 2000
 _NUM_OPEN_TEXTS = 4
@@ -115,7 +116,8 @@ def _bars(rows: Sequence[Sequence[Any]], unit: str) -> Html:
     largest = max((value for _, value in rows), default=0)
     lines = []
     for label, value in rows[:_MAX_ROWS]:
-        bar = meter(max(0, value), largest, "c0", f"{_short(value)} {unit}")
+        noun = unit.removesuffix("s") if value == 1 and unit in _COUNTED_UNITS else unit
+        bar = meter(max(0, value), largest, "c0", f"{_short(value)} {noun}")
         lines.append(tag("tr", tag("th", label), tag("td", bar)))
     return tag("table.bars", tag("tbody", *lines))
 

@@ -198,4 +198,8 @@ def print_plan(previews: Sequence[JobPreview], last: str) -> None:
             print(f"--- {names}{of}{note}\n{script.rstrip()}\n")
     columns = ["job", "state", "after", "shards", "tasks", "shards a task", *["arrays"] * has_arrays]
     print_table([*columns, "core-hours asked", "identity"], rows)
+    for group in dict.fromkeys(preview.group for preview in previews if preview.group):
+        print(
+            f"the core-hours of {group.jobs[0]} are those of the allocation that {len(group.jobs)} jobs share"
+        )
     print(f"\n{last}")

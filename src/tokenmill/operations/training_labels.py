@@ -6,6 +6,7 @@ from dataclasses import asdict
 from typing import Any
 
 from tokenmill.executors.events import read_events
+from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.html.units import duration, si
 from tokenmill.operations.goodput import PARTS
 
@@ -53,6 +54,6 @@ def collect_events(run_url: str, num_recent: int) -> dict[str, Any]:
     events = list(read_events(run_url, on_error=problems.append).values())
     return {
         "counts": dict(Counter(event.kind for event in events)),
-        "recent": [asdict(event) for event in events[-num_recent:]],
+        "recent": [asdict(WaitEpisode(run_url, event.job).retell(event)) for event in events[-num_recent:]],
         "unreadable": problems,
     }

@@ -45,6 +45,7 @@ from tokenmill.recipes.scorers import with_scorer_workloads
 from tokenmill.recipes.sweep.gathering import without_stars
 from tokenmill.recipes.sweep.members import load_sweep
 from tokenmill.recipes.sweep.section import overrides_of_mapping, read_section
+from tokenmill.values import Place
 
 __all__ = [
     "PASSES",
@@ -343,6 +344,11 @@ def find_recipe(name: str) -> str:
             advice = f"{advice}, or {near}" if near else f"{advice};"
         fix = f"{advice} `tokenmill recipes` lists the shipped recipes".lstrip()
         raise ConfigError(error.what, where=error.where, expected=error.expected, fix=fix) from None
+
+
+def locate_site(name: str) -> Place:
+    """Return the file of a site with the lines of its keys."""
+    return config.load_yaml(find("site", name, "slurm")).place
 
 
 def load_site(name: str) -> Site:

@@ -13,6 +13,7 @@ from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.submissions import QueueAnswer
+from tokenmill.values import Place
 
 if TYPE_CHECKING:
     from tokenmill.executors.frozen.launches import LaunchCode
@@ -56,6 +57,8 @@ class QuotesScripts(Protocol):
 class LimitPolicy(Protocol):
     """Keeps a run and its controllers within what the scheduler allows the user."""
 
+    site_file: Place
+    """The lines of the site's keys, for messages."""
     keeps_slot: bool
     """Whether submissions leave room for a controller; it is set for a driver that will detach."""
     partner_slots: dict[str, int]

@@ -82,6 +82,10 @@ def _poll(
     tick = with_reports(driver.tick, lambda: on_change(driver.statuses()), executor)
     tick = with_source_checks(tick, run_url)
     outage = Outage(run_url, queues=executor.queues)
+    pause = min_pause
+    if executor.settle_seconds and storage.is_local(run_url):
+        # The first tick of a resumed run only notes which launches have ended; the second replaces them.
+        pause = min(min_pause, executor.settle_seconds)
     while True:
         began = time.monotonic()
         driver.launch_seconds = 0.0
@@ -99,4 +103,5 @@ def _poll(
         if should_detach is not None and should_detach() and not outage.is_on:
             return False
         poll_seconds = time.monotonic() - began - driver.launch_seconds
-        time.sleep(max(min_pause, min(_MAX_PAUSE_SECONDS, _PAUSE_FACTOR * poll_seconds)))
+        time.sleep(max(pause, min(_MAX_PAUSE_SECONDS, _PAUSE_FACTOR * poll_seconds)))
+        pause = min_pause

@@ -10,6 +10,7 @@ import math
 import re
 import shlex
 import time
+from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
@@ -124,11 +125,16 @@ class WaitEpisode:
     def give_up(self, error: SubmissionError) -> None:
         """Note a refusal after which nothing tries again."""
         reason = _shorten(error)
-        text = (
-            f"The scheduler will not run {self._subject} ({reason}). When that is fixed, type "
-            f"`tokenmill resume {shlex.quote(self._run_url)}`."
+        advice = f"When that is fixed, type `tokenmill resume {shlex.quote(self._run_url)}`."
+        self._begin(
+            "given_up", "given_up", reason, f"The scheduler will not run {self._subject} ({reason}). {advice}"
         )
-        self._begin("given_up", "given_up", reason, text)
+
+    def retell(self, event: Event) -> Event:
+        """Return an event of the job as it is shown now: a refusal that is over has no advice."""
+        if event.details.get("cause") != "given_up" or self.read_refusal():
+            return event
+        return replace(event, text=f"The scheduler refused {self._subject} ({event.details.get('reason')}).")
 
     def _begin(self, kind: str, cause: str, reason: str, text: str) -> None:
         key = f"{kind} {cause} {time.time() // _REPEAT_SECONDS:.0f}"

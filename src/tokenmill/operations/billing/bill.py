@@ -59,6 +59,9 @@ def make_bill(
         **_summarize(everything, prices, [trackers[name] for name in groups if name in trackers]),
         "is_estimate": bool(estimated or num_unknown),
         "is_final": all(each.is_final for each in records.submissions.values()),
+        "has_site_weights": any(
+            quote.site_weights for each in records.submissions.values() for quote in each.quotes
+        ),
         "as_of": min(open_times, default=None),
         "num_unknown": num_unknown,
         "problem": records.problem,

@@ -10,6 +10,9 @@ from tokenmill.operations.planning.needs import JobNeeds
 
 __all__: list[str] = []
 
+_LOW_SHARE = 0.25
+"""Share of the allocated cores at which a plan advises shared nodes; hardware threads explain a half."""
+
 
 def estimate_charges(needs: Mapping[str, JobNeeds]) -> dict[str, BilledHours]:
     """Return the charge to each account; empty if the executor allocates just what the tasks ask for."""
@@ -31,6 +34,40 @@ def check_hours(needs: Mapping[str, JobNeeds], executor: Executor) -> list[str]:
             seconds = quotes[0].num_jobs * _estimate_held_seconds(each, needs)
             uses.append((each.job, each.preview.scripts[0], seconds))
     return executor.limit_policy.check_hours(uses)
+
+
+def estimate_chain_seconds(needs: Mapping[str, JobNeeds]) -> float:
+    """Return the longest chain of jobs, in which a shared allocation lasts as long as it is billed."""
+    jobs = []
+    for name, each in needs.items():
+        group = each.preview.group
+        if group and name != group.jobs[0]:
+            jobs.append((name, group.jobs[:1], 0.0))
+        else:
+            jobs.append((name, each.preview.parents, _estimate_held_seconds(each, needs)))
+    return longest_chain_seconds(jobs)
+
+
+def count_allocated(needs: JobNeeds, tres: str) -> float:
+    """Return the amount of a resource that the scripts of a job hold at one time."""
+    return sum(quote.num_jobs * quote.tres.get(tres, 0.0) for quote in needs.preview.quotes)
+
+
+def check_idle_cores(needs: Mapping[str, JobNeeds]) -> list[str]:
+    """Return a warning if the jobs without GPUs are far smaller than the nodes that they are billed for."""
+    allocated = asked = 0.0
+    for name, each in needs.items():
+        if each.preview.quotes and not each.num_gpus:
+            members = each.preview.group.jobs if each.preview.group else (name,)
+            seconds = _estimate_held_seconds(each, needs)
+            allocated += seconds * count_allocated(each, "cpu")
+            asked += seconds * max(needs[member].num_cores for member in members)
+    if not allocated or asked > _LOW_SHARE * allocated:
+        return []
+    return [
+        "most billed cores are idle; if the centre has a shared partition, "
+        "write cpu_jobs: {partition: NAME, whole_nodes: false} in the site"
+    ]
 
 
 def _estimate_held_seconds(first: JobNeeds, needs: Mapping[str, JobNeeds]) -> float:

@@ -21,7 +21,9 @@ _COLUMNS = {
 
 def bill_title(bill: Mapping[str, Any]) -> str:
     """Return a heading that says where the figures come from."""
-    return "Allocated and billed: " + ("an estimate" if bill["is_estimate"] else "by SLURM's accounting")
+    source = "an estimate" if bill["is_estimate"] else "by SLURM's accounting"
+    weights = ", with the site's billing_weights" if bill.get("has_site_weights") else ""
+    return f"Allocated and billed: {source}{weights}"
 
 
 def bill_table(bill: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:

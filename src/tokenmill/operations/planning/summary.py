@@ -14,10 +14,16 @@ from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate, problem_text
 from tokenmill.executors.planning.groups import JobGroup, count_waits
-from tokenmill.executors.sites.billing import BilledHours
+from tokenmill.executors.sites.billing import GPU, BilledHours
 from tokenmill.html import units
 from tokenmill.native.ahead import needs_compiling
-from tokenmill.operations.billing.planned import check_hours, estimate_charges
+from tokenmill.operations.billing.planned import (
+    check_hours,
+    check_idle_cores,
+    count_allocated,
+    estimate_chain_seconds,
+    estimate_charges,
+)
 from tokenmill.operations.planning.needs import JobNeeds, Machine, estimate_needs, find_machine, wall_seconds
 from tokenmill.operations.planning.prediction import stat_file_system
 
@@ -79,6 +85,7 @@ def summarize_plan(
     machine = find_machine(executor)
     needs = estimate_needs(recipe, previews, estimates, machine)
     seconds = wall_seconds(needs, machine, math.inf if executor.queues else max(1, executor.free_slots()))
+    seconds = max(seconds, estimate_chain_seconds(needs))
     main = _find_unknown_main_work(needs, estimates)
     longest = max(needs.values(), key=lambda each: each.seconds, default=None)
     disk_bytes = round(sum(each.disk_bytes for each in needs.values()))
@@ -87,7 +94,7 @@ def summarize_plan(
     disk = stat_file_system(run_url)
     free_bytes = disk.f_bavail * disk.f_frsize if disk else None
     stops, warnings = _find_obstacles(needs, estimates, machine)
-    warnings += check_hours(needs, executor)
+    warnings += check_hours(needs, executor) + check_idle_cores(needs)
     minor = [name for name, each in needs.items() if not each.duration and name not in main]
     groups = tuple(dict.fromkeys(each.group for each in previews if each.group))
     parents = {each.name: each.parents for each in previews if each.name in needs}
@@ -190,7 +197,14 @@ def _describe_request(
         estimate = estimates.get(largest.job.name)
         kind = f" (planned as {estimate.hardware})" if estimate and estimate.hardware else ""
         request = f"{units.counted(round(largest.num_gpus), 'GPU')}{kind} and {request}"
-    return f"; the largest job asks for {request}"
+    sizes = [(count_allocated(each, GPU), count_allocated(each, "cpu")) for each in needs.values()]
+    gpus, cores = max(sizes)
+    if (gpus, cores) <= (largest.num_gpus, largest.num_cores):
+        return f"; the largest job asks for {request}"
+    held = units.counted(round(cores), "core")
+    if gpus:
+        held = f"{units.counted(round(gpus), 'GPU')} and {held}"
+    return f"; the largest allocation has {held}; the largest job uses {request}"
 
 
 def _list_problems(estimates: Mapping[str, JobEstimate]) -> list[str]:

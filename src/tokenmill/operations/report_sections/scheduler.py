@@ -52,12 +52,13 @@ def scheduler_html(report: Mapping[str, Any]) -> Html:
 def _totals(report: Mapping[str, Any]) -> list[tuple[str, str]]:
     totals = report["totals"]
     stopped = sum(job["outcomes"].get("stopped", 0) for job in report["jobs"])
+    scope = " in tasks" if report.get("bill") else ""
     return [
         (f"{totals['complete']} / {totals['jobs']}", "jobs complete"),
         (f"{totals['done']:,}", f"of {units.counted(totals['shards'], 'shard')} done"),
         (units.duration(totals["wall_seconds"]), "wall time"),
-        (units.hours(totals["core_hours"]), "core-hours"),
-        *([(units.hours(totals["gpu_hours"]), "GPU-hours")] if totals["gpu_hours"] else []),
+        (units.hours(totals["core_hours"]), f"core-hours{scope}"),
+        *([(units.hours(totals["gpu_hours"]), f"GPU-hours{scope}")] if totals["gpu_hours"] else []),
         *_cost_tiles(report),
         (units.size(totals["output_bytes"]), f"in {units.counted(totals['outputs'], 'output file')}"),
         (f"{totals['failed_attempts']:,}", f"of {units.counted(totals['attempts'], 'attempt')} failed"),
@@ -79,7 +80,7 @@ def _cost_tiles(report: Mapping[str, Any]) -> list[tuple[str, str]]:
     shown = []
     if bill and bill["lines"]:
         cost = bill["cost"]
-        label = "billing-hours, estimated" if bill["is_estimate"] else "billing-hours"
+        label = "billing-hours for allocations" + (", estimated" if bill["is_estimate"] else "")
         shown.append((units.hours(bill["billing_hours"]), label))
     return [*shown, (units.price(cost), "cost")] if cost else shown
 

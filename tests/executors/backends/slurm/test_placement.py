@@ -11,6 +11,7 @@ import yaml
 from sharing_jobs import make_job
 
 from tokenmill.api.estimates import admit_run
+from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.doctor.submission import judge_trial
 from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors.backends.slurm import client, shape
@@ -18,6 +19,7 @@ from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.placement.access import with_trial
 from tokenmill.executors.backends.slurm.policy.user_limits import QOS_COLUMNS
+from tokenmill.executors.control import polling
 from tokenmill.executors.control.controller import check_kind, leave_gate
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.preview import preview_recipe
@@ -25,13 +27,14 @@ from tokenmill.executors.events import count_events
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import GangPart, Job, Recipe, Resources, Sharding
 from tokenmill.executors.launch import launches_of
-from tokenmill.executors.run_state import folders_of, recipe_status
+from tokenmill.executors.run_state import folders_of, missing_log_hint, recipe_status
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.executors.waiting.unattended import check_queue
 from tokenmill.operations.cancel import cancel
 from tokenmill.operations.planning.summary import summarize_plan
 from tokenmill.operations.site_probe import site_text
+from tokenmill.operations.training_labels import collect_events
 from tokenmill.values import build, plain
 
 SECTIONS = """
@@ -481,3 +484,72 @@ def test_the_doctor_tries_sbatch(tmp_path, monkeypatch, code):
     texts = [each.text for each in judge_trial(path)]
     assert len(texts) == bool(code)
     assert all(re.search("--test-only .*--partition=shared .*exit code 3", text) for text in texts)
+
+
+def test_an_unknown_cluster_is_refused_and_one_that_is_down_is_not(centre):
+    def run(words, **_):
+        if "--clusters=mahti" in words:
+            return subprocess.CompletedProcess(words, 1, "", message)
+        return centre.run(words)
+
+    client.subprocess.run = run
+    centre.answers["clusters"] = "lumi\npuhti\n"
+    message = "scontrol: error: 'mahti' can't be reached now, or it is an invalid entry for --cluster."
+    assert check("cluster: mahti") == []
+    message += " No cluster 'mahti' known by database."
+    for site in ("cluster: mahti", "{cluster: lumi, controllers: {cluster: mahti}}"):
+        with pytest.raises(SubmissionError, match="known clusters are: lumi, puhti"):
+            check(site)
+
+
+def test_an_unknown_account_has_one_fix_with_its_line_and_all_choices(centre, tmp_path):
+    centre.answers["assoc"] += "other||normal|||\n"
+    path = tmp_path / "s.yaml"
+    path.write_text("partition: shared\naccount: typo\ncontrollers: {max_jobs: 5}\n")
+    executor = make_executor(PlacementOptions(executor="slurm", site=str(path)), only_look=True)
+    with pytest.raises(SubmissionError) as caught:
+        executor.limit_policy.admit([job()])
+    choices = 'account: "lab-cpu", or account: "other"'
+    assert caught.value.fix == f"correct {path} line 2: account; write the one to be billed: {choices}"
+
+
+@pytest.mark.parametrize(
+    ("key", "size"), [("cores_per_node", 64), ("gpus_per_node", 4), ("memory_bytes_per_node", 512000 << 20)]
+)
+def test_a_size_that_no_node_has_is_refused(centre, key, size):
+    centre.refusal = ""
+    centre.answers[NODE_TYPES] += "gpu|8|9000|gpu:1|90|old\n"
+    check(f"gpu_jobs: {{partition: gpu, {key}: {size}}}", gpus=1)
+    with pytest.raises(SubmissionError, match=f"gpu_jobs.{key}; write {size:_}"):
+        check(f"gpu_jobs: {{partition: gpu, {key}: {size + 1}}}", gpus=1)
+
+
+def test_sizes_that_slurm_does_not_show_are_believed(centre):
+    centre.answers[NODE_TYPES] = "cpu|72|1|(null)|9|x\n"
+    check("cores_per_node: 128")
+    check("{partition: 'cpu,shared', cores_per_node: 128}")
+    check("{partition: cpu, gpus_per_node: 1, memory_bytes_per_node: 99000000000}", gpus=1)
+
+
+def test_a_refused_run_resumes_without_a_long_pause_or_stale_advice(centre, tmp_path, monkeypatch):
+    def refuse(*_):
+        raise SubmissionError("sbatch failed", got="More processors requested than permitted")
+
+    def start():
+        executor = SlurmExecutor(site_from("{poll_seconds: 600, settle_seconds: 0.000001}"))
+        run_recipe(recipe(job()), run, executor, detach=True, retry_failed=True)
+
+    run = str(tmp_path / "run")
+    pauses = []
+    monkeypatch.setattr(polling, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=pauses.append))
+    monkeypatch.setattr(client, "_PAUSE_SECONDS", 0)
+    monkeypatch.setattr(client, "_run_sbatch", refuse)
+    with pytest.raises(SubmissionError):
+        start()
+    folder = lay_out(recipe(job()), run)["clean"].folder
+    assert "refused or interrupted" in missing_log_hint(folder, folder.launch_order()[0])
+    assert "tokenmill resume" in str(collect_events(run, 5))
+    monkeypatch.setattr(client, "_run_sbatch", centre.sbatch)
+    start()
+    assert pauses == [0.000001]
+    assert "tokenmill resume" not in str(collect_events(run, 5))

@@ -14,12 +14,14 @@ from tokenmill.executors.backends.slurm.client import COMMAND_SECONDS, find_refu
 from tokenmill.executors.backends.slurm.headers import read_place
 from tokenmill.executors.backends.slurm.limits import ClusterFacts, Fields
 from tokenmill.executors.backends.slurm.placement.clusters import current_cluster
+from tokenmill.executors.backends.slurm.placement.stated import SiteOrigin, find_overstated_sizes
 from tokenmill.executors.backends.slurm.policy.checks import LimitProblem
 from tokenmill.executors.backends.slurm.policy.user_limits import find_default_qos
 from tokenmill.executors.backends.slurm.script import part_flags, part_sites, parts_of
 from tokenmill.executors.job import GangPart, Job
 from tokenmill.executors.sites.flags import Flags
 from tokenmill.executors.sites.site import Site
+from tokenmill.values import Place
 
 __all__: list[str] = []
 
@@ -88,9 +90,12 @@ def _list_lineage(cluster: ClusterFacts, account: str) -> list[str]:
     return lineage
 
 
-def find_access_problems(jobs: Sequence[Job], site: Site, cluster: ClusterFacts) -> list[LimitProblem]:
+def find_access_problems(
+    jobs: Sequence[Job], site: Site, cluster: ClusterFacts, file: Place
+) -> list[LimitProblem]:
     """Return a problem for each section that puts jobs of the current cluster where they may not run."""
-    problems: dict[tuple[str, bool], LimitProblem | None] = {}
+    problems: list[LimitProblem | None] = []
+    seen = set()
     for job in jobs:
         parts = parts_of(job.resources)
         section = job.resources.section
@@ -100,14 +105,18 @@ def find_access_problems(jobs: Sequence[Job], site: Site, cluster: ClusterFacts)
                 fix = f"add a section with one cluster, then --set jobs.{job.name}.resources.section=NAME"
                 return [LimitProblem(text=text, fix=fix, is_final=True)]
             kind = "gpu_jobs" if part.gpus else "cpu_jobs"
-            key = f"sections.{section}" if section else kind
-            if (key, part.gpus > 0) not in problems:
-                problems[key, part.gpus > 0] = _check_place(part.gpus, place, cluster, job.name, key)
+            sections = (kind, f"sections.{section}") if section else (kind,)
+            if sections not in seen:
+                seen.add(sections)
+                origin = SiteOrigin(site, file, sections)
+                problems.append(_check_place(part.gpus, place, cluster, job.name, origin))
+                problems += find_overstated_sizes(place, cluster, origin, has_gpus=part.gpus > 0)
     # Without values of their own, controllers go where CPU jobs do; a run of GPU jobs may need neither.
     controller = site.for_controller()
     if site.controllers.given() and site.nodes_can_submit and controller.cluster == current_cluster():
-        problems["controllers", False] = _check_place(0, controller, cluster, "controllers", "controllers")
-    return [each for each in problems.values() if each]
+        origin = SiteOrigin(site, file, ("cpu_jobs", "controllers"))
+        problems.append(_check_place(0, controller, cluster, "controllers", origin))
+    return [each for each in dict.fromkeys(problems) if each]
 
 
 def trial_flags(site: Site, gpus: int = 0) -> Flags:
@@ -126,7 +135,9 @@ def with_trial(gang_site: Site, site: Site, path: str) -> Site:
     return replace(gang_site, setup=(*gang_site.setup, line))
 
 
-def _check_place(gpus: int, site: Site, cluster: ClusterFacts, subject: str, key: str) -> LimitProblem | None:
+def _check_place(
+    gpus: int, site: Site, cluster: ClusterFacts, subject: str, origin: SiteOrigin
+) -> LimitProblem | None:
     flags = trial_flags(site, gpus)
     named, account, qos = read_place(flags)
     partitions = [
@@ -139,13 +150,31 @@ def _check_place(gpus: int, site: Site, cluster: ClusterFacts, subject: str, key
     is_confirmed = re.search("Invalid (account|qos)", refusal)
     if not is_confirmed and not (named and _queues_in_vain(cluster, account)):
         return None
-    charges = list_charges(cluster, partitions[0])
-    if charges:
-        best = min(charges, key=lambda each: (each.account != account, each.qos != qos))
-        fix = f'under {key} in the site, write account: "{best.account}" and qos: "{best.qos}"'
-    else:
-        fix = f"write another partition or account under {key}; `tokenmill site new --probe` lists yours"
+    fix = _describe_fix(cluster, partitions[0], Charge(account.lower(), qos.lower()), origin)
     return LimitProblem(text=f"{subject}: {faults[0]}", fix=fix, is_final=True)
+
+
+def _describe_fix(cluster: ClusterFacts, partition: str, wrong: Charge, origin: SiteOrigin) -> str:
+    """Say where the wrong value stands and what may replace it; whom to bill is the user's choice."""
+    section = origin.sections[-1]
+    account = wrong.account or find_default_account(cluster)
+    charges = list_charges(cluster, partition)
+    if not charges:
+        return f"write another partition or account under {section}; `tokenmill site new --probe` lists yours"
+    qualities = [f'qos: "{each.qos}"' for each in charges if each.account == account]
+    accounts: dict[str, str] = {}
+    for each in sorted(charges, key=lambda each: each.qos != wrong.qos):
+        with_qos = "" if each.qos == wrong.qos else f' and qos: "{each.qos}"'
+        accounts.setdefault(each.account, f'account: "{each.account}"{with_qos}')
+    choices = ", or ".join(qualities or sorted(accounts.values()))
+    if not qualities and len(accounts) > 1:
+        choices = f"the one to be billed: {choices}"
+    place = origin.locate("qos" if qualities else "account")
+    if place and all(row["account"] != account for row in cluster.associations):
+        return f"correct {place}; write {choices}"
+    # The value may be right for the other sections that inherit it.
+    source = f"; the present value is from {place}" if place else ""
+    return f"under {section} in the site, write {choices}{source}"
 
 
 def _queues_in_vain(cluster: ClusterFacts, account: str) -> bool:

@@ -16,6 +16,7 @@ from tokenmill.executors.backends.slurm.packing.refusal import find_size_problem
 from tokenmill.executors.backends.slurm.placement.access import find_access_problems
 from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
 from tokenmill.executors.backends.slurm.placement.routing import find_route, group_by_route
+from tokenmill.executors.backends.slurm.placement.stated import find_unknown_clusters
 from tokenmill.executors.backends.slurm.policy import controllers
 from tokenmill.executors.backends.slurm.policy.checks import (
     LimitProblem,
@@ -36,6 +37,7 @@ from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.submissions import QueueAnswer, warn_once
 from tokenmill.executors.waiting.reasons import find_wait_reason
+from tokenmill.values import Place
 
 __all__: list[str] = []
 
@@ -63,6 +65,7 @@ class RunPolicy:
         self._route = site.for_controller().cluster
         self._shorteners: dict[ClusterFacts, JobShortener] = {}
         self._waits: Counter[tuple[str, str]] = Counter()
+        self.site_file = Place(f"site {site.name}")
         self.keeps_slot = controllers.is_controller()
         self.partner_slots: dict[str, int] = {}
         self.leaves_rest_to_gate = False
@@ -75,12 +78,12 @@ class RunPolicy:
         return self._shorteners.setdefault(facts, JobShortener(self._site, facts))
 
     def _find_problems(self, jobs: Sequence[Job]) -> list[LimitProblem]:
-        problems = []
+        problems = find_unknown_clusters(self._site, self.site_file)
         for route, group in group_by_route(jobs, self._site).items():
             # Bypass the cache, or the empty answers of an outage would shape later submissions.
             with on_cluster(route), contextlib.suppress(SubmissionError):
                 facts = ClusterFacts()
-                problems += find_access_problems(group, self._site, facts)
+                problems += find_access_problems(group, self._site, facts, self.site_file)
                 problems += filter(None, [find_size_problem(job, self._site, facts) for job in group])
                 problems += find_problems(group, self._site, facts)
         return problems
