@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from sharing_jobs import make_job, make_recipe
 from typer.testing import CliRunner
 
 from tokenmill import cli
@@ -424,3 +425,20 @@ def test_a_complete_array_releases_its_children_but_not_from_other_parents(lab):
     lab.answers = {"%E": "8|afterok:7_*(unfulfilled),afterok:70(unfulfilled)|tokenmill-b\n9|afterok:7_*|mine"}
     dependents.release_dependents("7")
     assert lab.commands[1:] == [["scontrol", "update", "JobId=8", "Dependency=afterany:7,afterok:70"]]
+
+
+def test_a_refused_sampler_behind_its_parent_gets_a_delayed_gate(lab, tmp_path):
+    sampler = make_job(tmp_path, "s", "p", trainer="t")
+    recipe = make_recipe(make_job(tmp_path, "p"), make_job(tmp_path, "t", ranks=1), sampler)
+    url = str(tmp_path / "partners")
+    lab.nodes = lay_out(recipe, url)
+    prepare_run(recipe, url, lab.nodes, retry_failed=False, is_successor=False)
+    lab.start_driver()
+    lab.driver.is_gate = True
+    lab.refusals = iter(["", "", *["QOSMaxSubmitJobPerUserLimit"] * 2])
+    lab.poll(2)
+    assert lab.driver.is_queued
+    lab.executor.hand_over(url, "gate")
+    [script] = Path(url).glob("controllers/*/controller.sbatch")
+    assert "--begin=now+" in script.read_text()
+    assert "--dependency" not in script.read_text()

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from tokenmill.errors import QueueFullError, SubmissionError
-from tokenmill.executors.backends.capabilities import HasSite, KeepsQueueView
+from tokenmill.executors.backends.capabilities import HasLimitPolicy, HasSite, KeepsQueueView
 from tokenmill.executors.control.job_progress import JobProgress
 from tokenmill.executors.launch import Executor, Launch, Obstacle, Scheduler
 from tokenmill.executors.submissions import QueuedJob
@@ -36,6 +36,7 @@ class ObstacleWatch:
         self._executor = executor
         self._scheduler = executor if isinstance(executor, Scheduler) else None
         self._viewer = executor if isinstance(executor, KeepsQueueView) else None
+        self._limited = executor if isinstance(executor, HasLimitPolicy) else None
         self._long_wait_seconds = (
             executor.site.long_wait_seconds if isinstance(executor, HasSite) else math.inf
         )
@@ -116,7 +117,9 @@ class ObstacleWatch:
         name = launch.folder.job.name
         poll_seconds = self._executor.poll_seconds
         if isinstance(error, QueueFullError):
-            if error.tag == "may_pass" and not launch.after:  # a child could not start yet anyway
+            # A child could not start yet anyway, but no gate may wait for the end of a job that needs it.
+            is_awaited = self._limited is not None and name in self._limited.limit_policy.partner_slots
+            if error.tag == "may_pass" and (is_awaited or not launch.after):
                 _episode(launch).tolerates(error)
                 self._num_refusals[name] += 1
             progress.not_before = self._clock() + _FULL_QUEUE_POLLS * poll_seconds

@@ -320,7 +320,7 @@ class SlurmExecutor(SlurmQueue):
     def launch(self, launch: Launch) -> None:
         """Submit every chunk, or as many tasks as the queue takes: any task can do any shard.
 
-        A job that waits for parents is queued whole, or deferred until they have left the queue.
+        A child that no partner awaits is queued whole, or deferred until its parents have left the queue.
 
         Raises:
             QueueFullError: nothing of the launch is queued for now.
@@ -329,7 +329,7 @@ class SlurmExecutor(SlurmQueue):
         """
         check_folder(launch.folder)
         self._prepare_container(launch)
-        if launch.after and launch.folder.url in self._deferred:
+        if self.limit_policy.can_defer(launch) and launch.folder.url in self._deferred:
             raise QueueFullError("the job is queued when its parents are complete", where=launch.folder.url)
         packing = self.packing(launch)
         self._cluster.require_answers()
@@ -345,7 +345,7 @@ class SlurmExecutor(SlurmQueue):
                 job_id = self._submit(launch, chunk, job_id if chunk.segment else "")
             except SubmissionError as error:
                 may_pass = error.tag == "may_pass" or isinstance(error, QueueFullError)
-                if may_pass and job_id and not launch.after:
+                if may_pass and job_id and not self.limit_policy.can_defer(launch):
                     return
                 if may_pass:
                     self._withdraw(launch, error)
@@ -381,7 +381,7 @@ class SlurmExecutor(SlurmQueue):
             job_id = submit(name, path, job.name, SchedulerOutage(launch.folder.run_url).note_silence)
         except QueueFullError as error:
             warn_once(f"job {job.name} gets fewer tasks, or waits for room in the queue: {error.got}")
-            if job.layout == "gang" or chunk.num_tasks == 1 or launch.after:
+            if job.layout == "gang" or chunk.num_tasks == 1 or self.limit_policy.can_defer(launch):
                 raise
             divisor = 16 if error.got == MAX_JOB_COUNT else 2  # each of those refusals takes a minute
             return self._submit(

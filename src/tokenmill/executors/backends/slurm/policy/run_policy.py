@@ -171,6 +171,10 @@ class RunPolicy:
         limit = controllers.find_queue_limit(self._controller(facts))
         return controllers.count_free_slots(limit, facts) >= _STANDBY_SLOTS
 
+    def can_defer(self, launch: Launch) -> bool:
+        """Return whether a launch waits for parents, and no trainer or sampler waits for it."""
+        return bool(launch.after) and launch.folder.job.name not in self.partner_slots
+
     def keep_slots(self, script: str, launch: Launch, chunk: LaunchChunk) -> None:
         """As ``keep_slot``, but a trainer and its samplers come before the gate and before jobs that wait."""
         others = dict(self.partner_slots)
