@@ -166,7 +166,7 @@ def read_proportional_bytes(pid: int) -> int:
 
 
 def find_memory_cgroup(root: str = "") -> tuple[int, str] | None:
-    """Return the bytes and the folder of this process's lowest cgroup limit; of equal ones the outermost."""
+    """Return the bytes and folder of the lowest cgroup limit in this SLURM job; if equal the outermost."""
     limits = []
     for line in _read_text(f"{root}/proc/self/cgroup").splitlines():
         _, controller, group = line.split(":", 2)
@@ -174,9 +174,13 @@ def find_memory_cgroup(root: str = "") -> tuple[int, str] | None:
             continue
         name = "memory.limit_in_bytes" if controller else "memory.max"
         folder = f"{root}/sys/fs/cgroup/{controller}"
-        for part in group.split("/"):
+        parts = group.split("/")
+        is_in_job = False
+        for part, child in zip(parts, [*parts[1:], ""], strict=True):
             folder = os.path.join(folder, part)
-            if (limit := _read_text(f"{folder}/{name}").strip()).isdigit():
+            # The job's folder holds its steps, whatever its name. Those above it count other jobs too.
+            is_in_job = is_in_job or part.startswith("job_") or child.startswith("step_")
+            if is_in_job and (limit := _read_text(f"{folder}/{name}").strip()).isdigit():
                 limits.append((int(limit), folder))
     return min(limits, default=None)
 

@@ -196,3 +196,24 @@ def test_a_kill_by_the_kernel_explains_one_death(monkeypatch):
     monkeypatch.setattr(system, "count_oom_kills", iter([3, 4, 4]).__next__)
     watch = memory.MemoryWatch(200, 100)
     assert [watch.ran_out_of_memory(pid) for pid in (10, 20)] == [True, False]
+
+
+@pytest.mark.parametrize(("sizes", "killed"), [({10: 201, 20: 201}, []), ({10: 300, 20: 400}, [20])])
+def test_a_cgroup_that_others_fill_costs_at_most_one_worker_at_a_time(monkeypatch, sizes, killed):
+    monkeypatch.setattr(memory, "_kill", lambda pid: None)
+    monkeypatch.setattr(memory, "_read_resident_bytes", sizes.get)
+    monkeypatch.setattr(system, "read_proportional_bytes", sizes.get)
+    monkeypatch.setattr(system, "list_processes", lambda: list(sizes))
+    monkeypatch.setattr(system, "find_memory_cgroup", lambda: (24_000, "job_7"))
+    monkeypatch.setattr(system, "read_cgroup_bytes", lambda folder: 22_800)
+    assert memory.MemoryWatch(2000, 200).check(sizes) == killed
+
+
+@pytest.mark.parametrize("job", ["job_7", "another_name"])
+def test_a_cgroup_above_the_job_is_ignored(tmp_path, job):
+    storage.write_atomic(f"{tmp_path}/proc/self/cgroup", f"0::/slurm/{job}/step_0\n".encode())
+    storage.write_atomic(f"{tmp_path}/sys/fs/cgroup/slurm/memory.max", b"900")
+    assert system.find_memory_cgroup(str(tmp_path)) is None
+    folder = f"{tmp_path}/sys/fs/cgroup/slurm/{job}"
+    storage.write_atomic(f"{folder}/memory.max", b"1000")
+    assert system.find_memory_cgroup(str(tmp_path)) == (1000, folder)

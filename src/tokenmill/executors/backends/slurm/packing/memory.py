@@ -18,6 +18,8 @@ __all__: list[str] = []
 
 _FULL_SHARE = 0.9
 """Share of the pool's memory from which it acts; the rest is for what workers allocate between two checks."""
+_CULPRIT_FACTOR = 1.25
+"""Multiple of its share above which a worker is blamed for a full cgroup, which others may have filled."""
 _RELEASE_SECONDS = 2.0
 """Time for which a cgroup may still count the memory of a killed process."""
 
@@ -97,7 +99,12 @@ class MemoryWatch:
 
     def _choose_victims(self, sizes: list[dict[int, int]]) -> list[int]:
         total = sum(sum(processes.values()) for processes in sizes)
-        excess = max(total - self._max_bytes, self._measure_cgroup_excess())
+        excess = total - self._max_bytes
+        if excess <= 0 < self._measure_cgroup_excess():
+            # One at a time, since even the death of all workers may not free enough.
+            worst = max(sizes, key=lambda processes: sum(processes.values()), default={})
+            if sum(worst.values()) > _CULPRIT_FACTOR * self._worker_bytes:
+                return [max(worst, key=worst.__getitem__)]
         victims = []
         for processes in sorted(sizes, key=lambda processes: -sum(processes.values())):
             if excess <= 0 or sum(processes.values()) <= self._worker_bytes:
