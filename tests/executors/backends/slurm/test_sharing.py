@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import yaml
@@ -101,6 +102,17 @@ def test_lost_nodes_and_a_changed_time_limit(monkeypatch, tmp_path):
     assert (list(allocation.nodes), allocation.is_ending) == (["n1", "n3", "n4"], False)
     allocation.refresh()
     assert (list(allocation.nodes), allocation.is_ending) == (["n1"], True)
+
+
+@pytest.mark.parametrize(("left", "seconds"), [("59:00", 3540), ("0:00", 0)])
+def test_a_suspension_moves_the_end_of_the_allocation(monkeypatch, left, seconds):
+    answers = iter(["7|RUNNING|1:00:00|n1|x", f"7|RUNNING|{left}|n1|x"])
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(held, "run_client", lambda *_, **__: next(answers))
+    monkeypatch.setattr(held, "time", SimpleNamespace(monotonic=lambda: 0))
+    allocation = held.HeldAllocation(SITE, NodeSize(2))
+    held.time.monotonic = lambda: 7200
+    assert (allocation.is_ending, allocation.seconds_left) == (not seconds, seconds)
 
 
 def test_a_shared_allocation_fits_before_a_maintenance(tmp_path, monkeypatch):

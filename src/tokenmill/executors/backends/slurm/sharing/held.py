@@ -1,7 +1,9 @@
 """The SLURM allocation that this process runs in: its nodes, and the time that it has left."""
 
+import contextlib
 import math
 import re
+import threading
 import time
 from collections.abc import Sequence
 
@@ -20,6 +22,8 @@ from tokenmill.executors.submissions import warn_once
 __all__: list[str] = []
 
 _NODE_LINE = re.compile(r"^\s+Nodes=(\S+) CPU_IDs=(\S+) Mem=(\d+) GRES=(\S*)", re.MULTILINE)
+_GAP_SECONDS = 5.0
+"""A longer gap between two readings of the clock may have been a suspension."""
 _QUERY_SECONDS = 10.0
 """A controller that hangs must not delay the notice before the time limit."""
 
@@ -77,12 +81,21 @@ class HeldAllocation:
         self.nodes = {name: sizes[name] for name in names if name in sizes}
         if not self.nodes:
             raise _no_allocation(f"SLURM shows no nodes of job {self.job_id}")
+        self._clock_lock = threading.Lock()
+        self._read_at = time.monotonic()
         self.notice_seconds = min(site.signal_seconds, self.seconds_left / 2)
 
     @property
     def seconds_left(self) -> float:
-        """Time until SLURM ends the job."""
-        return self._end - time.monotonic()
+        """Time until SLURM ends the job; SLURM is asked again after a suspension, which moves the end."""
+        with self._clock_lock:  # no other thread may act on the old end during the query
+            now = time.monotonic()
+            if now - self._read_at > _GAP_SECONDS:
+                with contextlib.suppress(SubmissionError):
+                    self._query(_QUERY_SECONDS)
+                now = time.monotonic()
+            self._read_at = now
+            return self._end - now
 
     @property
     def is_ending(self) -> bool:
