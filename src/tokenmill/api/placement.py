@@ -24,13 +24,12 @@ from tokenmill.executors.frozen.updates import restart_frozen
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.secrets.declared import run_redactor
-from tokenmill.executors.sites.site import Site
+from tokenmill.executors.sites.site import Site, site_file_values
 from tokenmill.executors.sites.user_settings import with_user_settings
 from tokenmill.executors.submissions import warn_once
 from tokenmill.executors.worker import redactor
 from tokenmill.operations.cost import Prices, record_prices
 from tokenmill.recipes.loading import locate_site
-from tokenmill.values import plain
 
 __all__ = ["PlacementOptions"]
 
@@ -201,7 +200,7 @@ def _site_without_webhooks(url: str, site: Site) -> bytes:
     )
     if targets == site.notify:
         return storage.read_bytes(url)
-    return yaml.safe_dump(plain(replace(site, notify=targets)), sort_keys=False).encode()
+    return yaml.safe_dump(site_file_values(replace(site, notify=targets)), sort_keys=False).encode()
 
 
 def _site_copy(run_dir: str, site: str) -> str:

@@ -11,6 +11,7 @@ from tokenmill.cli.command import Output, command
 from tokenmill.editing.schemas import with_schema_line
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.sites.site import site_file_values
 from tokenmill.operations.site_probe import site_text
 
 __all__: list[str] = []
@@ -27,8 +28,9 @@ def site(
 ) -> None:
     """Show all values of a site, or write its file."""
     if not probe:
-        data = values.plain(recipes.load_site(name))
-        output.show(data, lambda: print(yaml.safe_dump(data, sort_keys=False), end=""), data["name"])
+        loaded = recipes.load_site(name)
+        text = yaml.safe_dump(site_file_values(loaded), sort_keys=False)
+        output.show(values.plain(loaded), lambda: print(text, end=""), loaded.name)
         return
     path = name if name.endswith((".yaml", ".yml")) or "/" in name else f"slurm/{name}.yaml"
     if storage.exists(path):

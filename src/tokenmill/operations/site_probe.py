@@ -199,6 +199,6 @@ def _task_settings(cluster: ClusterFacts, partitions: Mapping[str, str]) -> Iter
     if (jobs := cluster.policy(*place)[1]) < math.inf:
         tasks = min(DEFAULT_MAX_TASKS, math.ceil(_SHARE_OF_SUBMISSIONS * jobs))
         if cluster.user_limits(*place).max_jobs >= min(jobs, DEFAULT_MAX_TASKS):
-            yield "max_tasks", tasks, f"you may queue {jobs} jobs; beyond that, workers are packed"
+            yield "max_tasks", tasks, f"you may queue {jobs} jobs; for more workers, set max_packed_workers"
     elif (arrays := cluster.array_size()) and not arrays[0]:
         yield "max_tasks", 100, "there are no arrays, so every task is a call of sbatch"

@@ -18,7 +18,7 @@ from tokenmill.executors.sites.flags import (
 )
 from tokenmill.executors.sites.section import NUMBERS, SiteSection
 from tokenmill.executors.submissions import warn_once
-from tokenmill.values import added, added_mapping, build, check_range, nearest
+from tokenmill.values import added, added_mapping, build, check_range, nearest, plain
 
 __all__ = ["Mail", "Site"]
 
@@ -257,3 +257,13 @@ class Site:
         inherited = {name: value for name, value in with_dashes(self.flags).items() if name not in values}
         values["flags"] = override_flags(inherited, with_dashes(section.flags or {}))
         return replace(self, **values)
+
+
+def site_file_values(site: Site) -> dict[str, Any]:
+    """Return the values for a site's file, in which any ``max_tasks`` limits packed workers too."""
+    values: dict[str, Any] = plain(site)
+    if site.worker_limit is None:
+        del values["max_tasks"]
+    elif site.worker_limit == site.max_tasks:
+        values.pop("max_packed_workers", None)  # it adds nothing, and older frozen code does not know it
+    return values

@@ -7,8 +7,11 @@ from dataclasses import replace
 
 import pytest
 from entries import lab_site
+from typer.testing import CliRunner
 
 from tokenmill import storage
+from tokenmill.api.placement import PlacementOptions, save_placement
+from tokenmill.cli import app
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm import client, executor, limits, queries, queue_view
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
@@ -233,3 +236,22 @@ def test_a_given_max_tasks_limits_packed_workers(tmp_path, text, max_tasks, limi
     (tmp_path / "site.yaml").write_text(text)
     site = load_site(str(tmp_path / "site.yaml"))
     assert (site.max_tasks, site.worker_limit) == (max_tasks, limit)
+
+
+@pytest.mark.parametrize("text", ["", "max_tasks: 1000", "max_tasks: 50", "max_packed_workers: 6400"])
+def test_the_copies_of_a_site_keep_its_limit_on_workers(tmp_path, text):
+    path = tmp_path / "site.yaml"
+    path.write_text(f"notify: ['https://hooks.example/a']\n{text}")
+    save_placement(str(tmp_path / "run"), PlacementOptions(executor="slurm", site=str(path)))
+    (tmp_path / "shown.yaml").write_text(CliRunner().invoke(app, ["site", str(path)]).stdout)
+    for copy in (tmp_path / "shown.yaml", tmp_path / "run/code/site/site.yaml"):
+        assert load_site(str(copy)).worker_limit == load_site(str(path)).worker_limit
+        assert ("max_packed_workers" in copy.read_text()) == ("max_packed_workers" in text)
+    assert '"max_tasks"' in CliRunner().invoke(app, ["site", str(path), "--json"]).stdout
+
+
+@pytest.mark.parametrize(("limit", "is_packed"), [(50, False), (5000, True)])
+def test_workers_beyond_the_queue_are_packed_if_the_site_allows_them(limit, is_packed):
+    rules = PackingRules(node=NodeSize(128), max_launch_jobs=50, max_tasks=limit, max_queued=100)
+    assert rules.count_tasks(Resources(), 10_000) == limit
+    assert bool(rules.pack(Resources(), limit)) == is_packed

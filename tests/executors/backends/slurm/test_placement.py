@@ -455,6 +455,31 @@ def test_samplers_come_before_segments_and_children(centre, tmp_path, monkeypatc
     assert [each["job-name"].split("-")[1] for each in centre.queue][:limit] == queued
 
 
+def test_an_awaited_sampler_is_halved_behind_its_parent(centre, tmp_path, monkeypatch):
+    centre.config["AccountingStorageEnforce"] = "associations,limits,qos"
+    centre.answers["qos"] = "|".join(
+        {"name": "normal", "maxsubmitpu": "4"}.get(key, "") for key in QOS_COLUMNS
+    )
+    counter = "tokenmill.executors.backends.slurm.policy.controllers.count_free_slots"
+    monkeypatch.setattr(counter, lambda *_: 4 - len(centre.queue))
+    executor = SlurmExecutor(site_from("{partition: cpu, account: lab-cpu}"))
+    executor.limit_policy.keeps_slot = True
+    sampler = make_job(tmp_path, "rollouts", "prompts", count=2, trainer="policy")
+    jobs = make_job(tmp_path, "prompts"), make_job(tmp_path, "policy", ranks=2), sampler
+    run_recipe(recipe(*jobs), str(tmp_path / "run"), executor, detach=True, relay=lambda: True)
+    assert [each["job-name"].split("-")[1] for each in centre.queue] == ["prompts", "policy", "rollouts"]
+    assert (centre.queue[-1]["dependency"], centre.queue[-1]["array"][:3]) == ("afterok:1", "0-0")
+
+
+def test_a_shared_allocation_keeps_the_limit_on_workers(detach):
+    run = detach(
+        "{share_allocations: always, max_tasks: 5, max_packed_workers: 9}", job("a"), job("b", ("a",))
+    )
+    [record] = Path(run.url).glob("allocations/*/allocation.json")
+    site = build(Site, yaml.safe_load(record.read_text())["site"], record.name)
+    assert (site.max_tasks, site.worker_limit) == (5, 9)
+
+
 def test_nodes_that_cannot_submit_get_no_controllers(centre, detach):
     run = detach("nodes_can_submit: false", job())
     assert len(centre.queue) == 1

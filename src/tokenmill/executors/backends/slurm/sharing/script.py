@@ -31,7 +31,7 @@ MODULE = "tokenmill.executors.backends.slurm.sharing"
 _CHUNK = LaunchChunk(number=0, first_task=0, num_tasks=1, is_single=True)
 _SITE_KEYS = (
     *("name", "setup", "variables", "environment", "secrets", "network_interface", "python", "container"),
-    *("srun_args", "signal_seconds", "poll_seconds", "settle_seconds"),
+    *("srun_args", "signal_seconds", "poll_seconds", "settle_seconds", "max_tasks", "max_packed_workers"),
 )
 """The values of a site that steps need. Others, such as the URLs of webhooks, stay out of the run folder."""
 
