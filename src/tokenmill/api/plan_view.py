@@ -206,7 +206,7 @@ def _describe_totals(hours: float, cost: float, typical: float, core_hour_cost: 
     if typical:
         priced = f", {units.price(typical * core_hour_cost)} in cost" if core_hour_cost else ""
         lines.append(
-            f"at typical rates the data jobs need about {units.hours(typical)} core-hours{priced}, "
+            f"at typical rates the data jobs need {units.about(units.hours(typical))} core-hours{priced}, "
             "in as many launches as it takes; `tokenmill plan --pilot` measures yours"
         )
     return lines

@@ -113,6 +113,11 @@ def _is_wide(figure: Mapping[str, Any]) -> bool:
 
 
 def _bars(rows: Sequence[Sequence[Any]], unit: str) -> Html:
+    """Labelled values as bars.
+
+    >>> ">1 shard<" in _bars([("native", 1)], "shards")
+    True
+    """
     largest = max((value for _, value in rows), default=0)
     lines = []
     for label, value in rows[:_MAX_ROWS]:

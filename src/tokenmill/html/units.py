@@ -67,6 +67,15 @@ def rough_duration(seconds: float) -> str:
     return f"{round(seconds / 60)} min" if 600 <= seconds < 3570 else duration(seconds)
 
 
+def about(amount: str) -> str:
+    """Mark a formatted amount as an estimate.
+
+    >>> about("2.5"), about("< 0.01")
+    ('about 2.5', 'less than 0.01')
+    """
+    return amount.replace("<", "less than") if amount.startswith("<") else f"about {amount}"
+
+
 def counted(count: int, noun: str) -> str:
     """A count with a noun whose plural is regular.
 

@@ -38,7 +38,7 @@ def bill_table(bill: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
     for name, line in lines:
         cells = [units.price(line[key]) if key == "cost" else units.hours(line[key]) for key in keys]
         if line["is_estimate"]:
-            cells[0] = f"about {cells[0]}"
+            cells[0] = units.about(cells[0])
         rows.append([name, *cells])
     return ["for", *(_COLUMNS[key] for key in keys)], rows
 

@@ -127,9 +127,8 @@ def _describe_cost(summary: PlanSummary) -> str:
     used = " and ".join(f"{units.hours(hours)} {kind}-hours" for kind, hours in rounded.items())
     if summary.cost is None:
         return f"about {used}"
-    if summary.cost < 0.01:
-        return f"less than 0.01 for {used}"
-    return f"about {units.price(float(f'{summary.cost:.2g}'))} for {used}"
+    price = units.price(float(f"{summary.cost:.2g}"))
+    return f"{units.about(price)} for {used}"
 
 
 def _describe_bill(summary: PlanSummary) -> str:
