@@ -175,7 +175,7 @@ def find_memory_cgroup(root: str = "") -> tuple[int, str] | None:
         name = "memory.limit_in_bytes" if controller else "memory.max"
         folder = f"{root}/sys/fs/cgroup/{controller}"
         parts = group.split("/")
-        is_in_job = False
+        is_in_job = group == "/"  # a container with its own namespace sees no other job
         for part, child in zip(parts, [*parts[1:], ""], strict=True):
             folder = os.path.join(folder, part)
             # The job's folder holds its steps, whatever its name. Those above it count other jobs too.

@@ -250,7 +250,7 @@ def test_the_copies_of_a_site_keep_its_limit_on_workers(tmp_path, text):
     assert '"max_tasks"' in CliRunner().invoke(app, ["site", str(path), "--json"]).stdout
 
 
-@pytest.mark.parametrize(("limit", "is_packed"), [(50, False), (5000, True)])
+@pytest.mark.parametrize(("limit", "is_packed"), [(50, False), (98, True), (5000, True)])
 def test_workers_beyond_the_queue_are_packed_if_the_site_allows_them(limit, is_packed):
     rules = PackingRules(node=NodeSize(128), max_launch_jobs=50, max_tasks=limit, max_queued=100)
     assert rules.count_tasks(Resources(), 10_000) == limit

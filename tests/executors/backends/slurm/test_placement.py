@@ -522,6 +522,7 @@ def test_an_unknown_cluster_is_refused_and_one_that_is_down_is_not(centre):
     message = "scontrol: error: 'mahti' can't be reached now, or it is an invalid entry for --cluster."
     assert check("cluster: mahti") == []
     message += " No cluster 'mahti' known by database."
+    assert check("{cluster: lumi, sections: {unused: {cluster: mahti}}}") == []
     for site in ("cluster: mahti", "{cluster: lumi, controllers: {cluster: mahti}}"):
         with pytest.raises(SubmissionError, match="known clusters are: lumi, puhti"):
             check(site)
@@ -547,6 +548,8 @@ def test_a_size_that_no_node_has_is_refused(centre, key, size):
     check(f"gpu_jobs: {{partition: gpu, {key}: {size}}}", gpus=1)
     with pytest.raises(SubmissionError, match=f"gpu_jobs.{key}; write {size:_}"):
         check(f"gpu_jobs: {{partition: gpu, {key}: {size + 1}}}", gpus=1)
+    with pytest.raises(SubmissionError, match=f"{key}: {size:_} under gpu_jobs"):
+        check(f"{{gpu_partition: gpu, {key}: {size + 1}}}", gpus=1)
 
 
 def test_sizes_that_slurm_does_not_show_are_believed(centre):

@@ -114,6 +114,13 @@ def test_a_suspension_moves_the_end_of_the_allocation(monkeypatch, left, seconds
     held.time.monotonic = lambda: 7200
     assert (allocation.is_ending, allocation.seconds_left) == (not seconds, seconds)
 
+    def stay_silent(*_, **__):
+        raise held.SubmissionError("no answer")
+
+    monkeypatch.setattr(held, "run_client", stay_silent)
+    held.time.monotonic = lambda: 14_400
+    assert allocation.seconds_left == seconds
+
 
 def test_a_shared_allocation_fits_before_a_maintenance(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))

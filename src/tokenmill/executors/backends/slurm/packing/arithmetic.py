@@ -164,7 +164,9 @@ class PackingRules:
             return False
         if self.is_forced or self.node.is_whole:
             return True
-        num_jobs = min(num_workers, max(self._max_array_tasks, self.max_tasks or 0))
+        if min(num_workers, self.max_tasks or 0) > self._max_array_tasks:
+            return True  # the site allows more workers than jobs
+        num_jobs = min(num_workers, self._max_array_tasks)
         return num_jobs > max(1, min(self.max_running, self.max_queued) - _CONTROLLER_JOBS)
 
     def _divide(self, resources: Resources, num_workers: int) -> Packing:

@@ -1,5 +1,6 @@
 """Compares the clusters and node sizes that a site states with those that SLURM shows."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from tokenmill.errors import SubmissionError
@@ -35,10 +36,10 @@ class SiteOrigin:
         return None
 
 
-def find_unknown_clusters(site: Site, file: Place) -> list[LimitProblem]:
+def find_unknown_clusters(names: Iterable[str], file: Place) -> list[LimitProblem]:
     """Return a problem for each cluster that SLURM's database denies; one that is only down is waited for."""
     problems = []
-    for name in filter(None, site.clusters):
+    for name in filter(None, dict.fromkeys(names)):
         try:
             with on_cluster(name):
                 read_config()
@@ -59,6 +60,14 @@ def _describe_clusters() -> str:
     return "`sacctmgr show clusters` lists the known ones"
 
 
+def _describe_size_fix(origin: SiteOrigin, key: str, size: int) -> str:
+    place = origin.locate(key)
+    fix = f"correct {place}; write {size:_}, or 0 to ask SLURM"
+    if place == origin.file.at(key):
+        fix += f". If other partitions have larger nodes, write {key}: {size:_} under {origin.sections[-1]}"
+    return fix
+
+
 def find_overstated_sizes(
     site: Site, cluster: ClusterFacts, origin: SiteOrigin, *, has_gpus: bool
 ) -> list[LimitProblem]:
@@ -77,7 +86,7 @@ def find_overstated_sizes(
     return [
         LimitProblem(
             text=f"{key} is {getattr(site, key):_}, but nodes of partition {partition} have at most {size:_}",
-            fix=f"correct {origin.locate(key)}; write {size:_}, or 0 to ask SLURM",
+            fix=_describe_size_fix(origin, key, size),
             is_final=True,
         )
         for key, size in shown.items()

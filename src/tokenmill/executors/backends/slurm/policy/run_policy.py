@@ -78,8 +78,9 @@ class RunPolicy:
         return self._shorteners.setdefault(facts, JobShortener(self._site, facts))
 
     def _find_problems(self, jobs: Sequence[Job]) -> list[LimitProblem]:
-        problems = find_unknown_clusters(self._site, self.site_file)
-        for route, group in group_by_route(jobs, self._site).items():
+        groups = group_by_route(jobs, self._site)
+        problems = find_unknown_clusters([*groups, self._site.for_controller().cluster], self.site_file)
+        for route, group in groups.items():
             # Bypass the cache, or the empty answers of an outage would shape later submissions.
             with on_cluster(route), contextlib.suppress(SubmissionError):
                 facts = ClusterFacts()

@@ -1,6 +1,5 @@
 """The SLURM allocation that this process runs in: its nodes, and the time that it has left."""
 
-import contextlib
 import math
 import re
 import threading
@@ -91,8 +90,11 @@ class HeldAllocation:
         with self._clock_lock:  # no other thread may act on the old end during the query
             now = time.monotonic()
             if now - self._read_at > _GAP_SECONDS:
-                with contextlib.suppress(SubmissionError):
+                try:
                     self._query(_QUERY_SECONDS)
+                except SubmissionError:
+                    if now >= self._end:  # only a job that was suspended outlives its end
+                        self._end += now - self._read_at
                 now = time.monotonic()
             self._read_at = now
             return self._end - now
