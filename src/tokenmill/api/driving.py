@@ -397,9 +397,7 @@ def _show_results(
     def text() -> None:
         # The error has the reasons, and the bill has the real price.
         bill = report["bill"]
-        print_views(
-            views, has_reasons=not isinstance(error, JobError), has_prices=not (bill and bill["cost"])
-        )
+        print_views(views, has_reasons=not isinstance(error, JobError))
         print_bill(bill)
         print_results(report)
         print(f"\nreport: {page}")

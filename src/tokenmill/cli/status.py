@@ -139,7 +139,7 @@ def _show_run(run_dir: str, prometheus: str, output: Output, *, watch: bool) -> 
         bill = make_bill(run_url, refresh_records(run_url), watcher.trackers)
 
     def text() -> None:
-        print_views(views, has_prices=not (bill and bill["cost"]))  # the bill has the real price
+        print_views(views)
         if eta.label:
             print(f"whole run: {eta.label}")
         if controller:

@@ -48,9 +48,9 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 
 @filtered_streams()
-def print_views(views: Sequence[JobView], *, has_reasons: bool = True, has_prices: bool = True) -> None:
+def print_views(views: Sequence[JobView], *, has_reasons: bool = True) -> None:
     """Print state, usage and messages of jobs; messages of failed jobs only with ``has_reasons``."""
-    has_cost = has_prices and any(view.usage.cost for view in views)
+    has_cost = any(view.usage.cost for view in views)
     rows = []
     for view in views:
         status, usage = view.status, view.usage

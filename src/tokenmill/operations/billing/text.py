@@ -10,7 +10,7 @@ __all__: list[str] = []
 
 _COLUMNS = {
     "billing_hours": "billing-hours",
-    "cost": "cost",
+    "cost": "billed cost",
     "core_hours": "core-hours",
     "task_core_hours": "in tasks",
     "used_core_hours": "CPU used",
