@@ -58,7 +58,8 @@ class SimulatedTask:
     index: int
     width: int
     """Number of slots that it occupies."""
-    allocation: SimulatedAllocation
+    allocation: SimulatedAllocation = field(init=False)
+    """Set when the task starts."""
     slots: list[int] = field(default_factory=list)
     alive: bool = True
     turn: int = 0
@@ -74,7 +75,7 @@ class SimulatedTask:
     ended_well: bool = False
     last_shard: int = -1
     """Its shard when it died."""
-    inherited_shard: int = -1
+    inherited_shard: int = field(default=-1, init=False)
     """The shard of the dead worker that it replaces."""
     attempt_began: float = 0.0
     record: dict[str, Any] = field(default_factory=dict)
@@ -243,7 +244,7 @@ class Cluster:
         for number, index in enumerate(indices):
             first = number * num_slots // crew.shape.num_tasks
             slots = allocation.slots[first : first + num_slots // crew.shape.num_tasks]
-            self._start(SimulatedTask(crew, index, crew.width, allocation, slots))
+            self._start(SimulatedTask(crew, index, crew.width, slots), allocation)
         if crew.shape.num_tasks > 1 and self.faults.preemptions_per_task_hour:
             seconds = self.rng.expovariate(self.faults.preemptions_per_task_hour / 3600)
             self.events.after(seconds, functools.partial(self._preempt, allocation))
@@ -252,9 +253,10 @@ class Cluster:
         for task in sorted(allocation.tasks, key=lambda task: task.index):
             self.die(task, "preempted")
 
-    def _start(self, task: SimulatedTask) -> None:
+    def _start(self, task: SimulatedTask, allocation: SimulatedAllocation) -> None:
         crew = task.crew
-        task.allocation.tasks.add(task)
+        task.allocation = allocation
+        allocation.tasks.add(task)
         self.num_running += task.width
         crew.tasks.add(task)
         for slot in task.slots:
@@ -290,9 +292,9 @@ class Cluster:
         is_replaced = cause == "killed" and task.index // crew.num_tasks < crew.shape.max_replacements
         if is_replaced:
             crew.left += 1
-            successor = SimulatedTask(crew, task.index + crew.num_tasks, 1, task.allocation, task.slots)
+            successor = SimulatedTask(crew, task.index + crew.num_tasks, 1, task.slots)
             successor.inherited_shard = task.last_shard
-            self._start(successor)
+            self._start(successor, task.allocation)
         self.end(task, failed=not is_replaced, died=True)
 
     def host(self, task: SimulatedTask) -> str:
