@@ -90,14 +90,17 @@ class HeldAllocation:
         with self._clock_lock:  # no other thread may act on the old end during the query
             now = time.monotonic()
             if now - self._read_at > _GAP_SECONDS:
-                try:
-                    self._query(_QUERY_SECONDS)
-                except SubmissionError:
-                    if now >= self._end:  # only a job that was suspended outlives its end
-                        self._end += now - self._read_at
+                self._update_end(now)
                 now = time.monotonic()
             self._read_at = now
             return self._end - now
+
+    def _update_end(self, now: float) -> None:
+        try:
+            self._query(_QUERY_SECONDS)
+        except SubmissionError:
+            if now >= self._end:  # only a job that was suspended outlives its end
+                self._end += now - self._read_at
 
     @property
     def is_ending(self) -> bool:
