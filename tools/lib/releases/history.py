@@ -29,6 +29,7 @@ RELEASES = (
     # These were given out without numbers of their own; the changelog has their changes under 0.5.0.
     Release("c0bf1b7", "c0bf1b7393a361deee1836625476c150aa13ad77"),
     Release("de19a9d", "de19a9d906fe9afc26030398d59c6a24258e5e58"),
+    Release("74766a9", "74766a99995b1ed1c9cecd439de5aa3be2122aa6"),
 )
 
 
