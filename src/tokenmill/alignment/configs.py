@@ -67,6 +67,10 @@ class ModelOptions:
     """Division of the model among the ranks."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
     """Device type; auto: a GPU if there is one."""
+    plain: bool = added(False)
+    """Plain mode: only stock operators of torch and no overlap, to rule out a fault of a fast path."""
+    check_first_step: bool = added(True)
+    """On a GPU, first compare a microbatch with plain mode, and turn off a fast path that disagrees."""
     triton: bool = added(True)
     """Use Triton's kernels on a GPU; false: torch's operations, which need more time and memory."""
     num_threads: int = 1

@@ -17,7 +17,7 @@ from tokenmill.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
 from tokenmill.executors.job import Piece, Task, TaskStopped
-from tokenmill.kernels.jit import triton_kernels
+from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import choose_dtype, describe, dtype_name
@@ -147,11 +147,11 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     with (
         compute_settings(device, num_threads=options.num_threads, products="exact"),
-        triton_kernels(is_on=options.triton),
+        job_scope(plain=options.plain, triton=options.triton),
         report_isolations(task),
         connect(task, mesh, device, timeout_seconds=options.gang_timeout_seconds) as world,
     ):
-        gpus = gather_gpu_limits(task, world, wants_triton=options.triton)
+        gpus = gather_gpu_limits(task, world, wants_triton=options.triton and not options.plain)
         fit = None if gpus is None else _fit(replace(options, **chosen), task, world, gpus)
         if fit is not None:
             task.log.info("%s", fit)

@@ -39,6 +39,8 @@ _PLACEMENT = (
     "compile",
     "cuda_graphs",
     "triton",
+    "plain",
+    "check_first_step",
     "batch_tokens",
     "cache_tokens",
     "num_threads",

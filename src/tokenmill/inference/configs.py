@@ -25,6 +25,10 @@ class EngineConfig:
     """Decode by torch.compile on a CPU; on a GPU the same as ``cuda_graphs``."""
     cuda_graphs: bool = added(True)
     """Replay decode steps as CUDA graphs on a GPU."""
+    plain: bool = added(False)
+    """Plain mode: only stock operators of torch and no CUDA graphs, in the whole process."""
+    check_first_step: bool = added(True)
+    """On a GPU, first compare logits with plain mode, and turn off a fast path that disagrees."""
     triton: bool = added(True)
     """Use Triton's kernels on a GPU; false: torch's operations, in the whole process."""
     batch_tokens: int = 0

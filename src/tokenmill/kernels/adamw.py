@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from tokenmill.internals import has_internal
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.jit import Value, constexpr, jit, tl, use_triton
 
 __all__ = ["AdamWConstants", "Tensors", "Update", "choose_update", "update_reference", "update_together"]
@@ -171,7 +172,7 @@ def _update_kernel(
 def choose_update(tensors: Tensors) -> Update:
     """The fastest of the updates that these tensors allow; all of them agree."""
     lists = (tensors.masters, tensors.means, tensors.squares, tensors.gradients)
-    if all(_is_plain(tensor) for part in lists for tensor in part):
+    if all(_is_plain(tensor) for part in lists for tensor in part) and is_on("adamw"):
         return update_triton
     return update_together
 

@@ -43,6 +43,7 @@ from tokenmill.kernels.attention_masks import (
     packed_sequences,
 )
 from tokenmill.kernels.attention_tiled import Triple, repeat_heads, soft_capped, tiled_backward, tiled_forward
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.flash import flash_attention, flash_backward, flash_forward, max_head_dim
 from tokenmill.kernels.jit import apply, use_triton
 
@@ -169,7 +170,7 @@ def attention_with_lse(
 
 
 def _has_triton(inputs: Triple) -> bool:
-    return use_triton(*inputs) and inputs[0].shape[-1] <= max_head_dim(inputs[0].dtype)
+    return use_triton(*inputs) and inputs[0].shape[-1] <= max_head_dim(inputs[0].dtype) and is_on("attention")
 
 
 def _triton_spans(mask: Spans | SlidingWindow | PackedSequences | None, inputs: Triple) -> Spans | None:
@@ -377,7 +378,7 @@ def _suits_by_hand(query: Tensor, key: Tensor) -> bool:
     if not torch.compiler.is_compiling() and torch.get_float32_matmul_precision() == "highest":
         return False  # in this order: asking for the precision would cut a compiled graph in two
     same = query.shape[-2] == key.shape[-2] <= _MAX_KEYS and query.dtype == key.dtype
-    return same and query.dtype == torch.float32
+    return same and query.dtype == torch.float32 and is_on("cpu_kernels")
 
 
 def _mixed(query: Tensor, key: Tensor, value: Tensor) -> tuple[Tensor, tuple[Tensor, ...]]:

@@ -13,7 +13,6 @@ import functools
 import logging
 import shutil
 import sys
-import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
@@ -21,6 +20,8 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import MissingExtraError
+from tokenmill.kernels.checking import fast_paths
+from tokenmill.kernels.checking.fast_paths import TRITON_PATHS, allow_triton, is_off
 
 if TYPE_CHECKING:
     tl: Any
@@ -51,7 +52,6 @@ __all__ = [
 
 
 _MIN_CAPABILITY = (8, 0)
-_switch = types.SimpleNamespace(is_on=True)  # of the process, since backward passes run in another thread
 
 Grid = Sequence[int] | Callable[[Mapping[str, int]], Sequence[int]]
 """Number of programs in every direction, or how to find it from the block sizes chosen."""
@@ -120,9 +120,10 @@ def use_triton(*tensors: Tensor) -> bool:
     """Whether to use the Triton version of a kernel; else torch's operations take over.
 
     Not for float64, not within torch.compile, which fuses the reference with the surrounding operations,
-    not if ``set_triton`` has turned it off, and not if ``triton_obstacle`` finds one.
+    not in plain mode or if ``set_triton`` has turned it off, and not if ``triton_obstacle`` finds one.
+    Each kernel also has a switch of its own in ``fast_paths``.
     """
-    if triton is None or torch.compiler.is_compiling() or not _switch.is_on:
+    if triton is None or torch.compiler.is_compiling() or all(map(is_off, TRITON_PATHS)):
         return False
     suits = all(t.is_cuda and t.dtype in (torch.float32, torch.bfloat16, torch.float16) for t in tensors)
     return suits and not triton_obstacle()
@@ -130,14 +131,13 @@ def use_triton(*tensors: Tensor) -> bool:
 
 def set_triton(*, is_on: bool) -> None:
     """Turn Triton's kernels on or off in this process."""
-    _switch.is_on = is_on
+    allow_triton(is_allowed=is_on)
 
 
 @contextlib.contextmanager
 def triton_kernels(*, is_on: bool) -> Iterator[None]:
     """``set_triton`` within a block."""
-    before = _switch.is_on
-    set_triton(is_on=is_on)
+    before = allow_triton(is_allowed=is_on)
     try:
         yield
     finally:
@@ -193,7 +193,8 @@ def use_manual_backward(*tensors: Tensor) -> bool:
     if torch.compiler.is_compiling():
         return False
     first = tensors[0].dtype
-    return first in (torch.float32, torch.float64) and all(t.is_cpu and t.dtype == first for t in tensors)
+    suits = first in (torch.float32, torch.float64) and all(t.is_cpu and t.dtype == first for t in tensors)
+    return suits and fast_paths.is_on("cpu_kernels")
 
 
 def apply(function: type[torch.autograd.Function], *arguments: Any) -> Any:

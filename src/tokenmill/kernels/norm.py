@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
 from tokenmill.kernels.jit import (
     Value,
@@ -120,7 +121,8 @@ def add_rms_norm(inputs: Tensor, residual: Tensor, weight: Tensor, eps: float) -
 
 
 def _fits(inputs: Tensor, weight: Tensor) -> bool:
-    return use_triton(inputs, weight) and inputs.dtype == weight.dtype and inputs.shape[-1] <= _MAX_COLUMNS
+    suits = inputs.dtype == weight.dtype and inputs.shape[-1] <= _MAX_COLUMNS
+    return suits and use_triton(inputs, weight) and is_on("norm")
 
 
 def _scales(inputs: Tensor, eps: float) -> Tensor:

@@ -38,6 +38,8 @@ _PLACEMENT = (
     "microbatch_size",
     "device",
     "triton",
+    "plain",
+    "check_first_step",
     "num_threads",
     "num_workers",
     "gang_timeout_seconds",
@@ -183,6 +185,10 @@ class TrainerConfig:
     fp8: bool = added(False)
     """Experimental: the linear layers of the blocks multiply in FP8 while they train. Weights, checkpoints
     and the held-out loss keep their dtype."""
+    plain: bool = added(False)
+    """Plain mode: only stock operators of torch and no overlap, to rule out a fault of a fast path."""
+    check_first_step: bool = added(True)
+    """On a GPU, first compare a microbatch with plain mode, and turn off a fast path that disagrees."""
     triton: bool = added(True)
     """Use tokenmill's Triton kernels on a GPU; false: torch's operations, which take more time and memory."""
     num_threads: int = 1

@@ -12,7 +12,7 @@ from tokenmill.checkpoint import Checkpoint, State
 from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.logged_steps import keeping_diverged_steps
 from tokenmill.executors.job import Piece, Task, TaskStopped
-from tokenmill.kernels.jit import triton_kernels
+from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.object_store.names import FileRange
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.gpu_check import choose_task_device
@@ -91,7 +91,7 @@ def train(
     device = choose_task_device(config.device, task)
     with (
         compute_settings(device, num_threads=config.num_threads, products=config.products),
-        triton_kernels(is_on=config.triton),
+        job_scope(plain=config.plain, triton=config.triton),
         connect(task, mesh, device, timeout_seconds=config.gang_timeout_seconds) as world,
     ):
         if data is None:

@@ -49,7 +49,7 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, threads
 from tokenmill.inference.vllm_config import VllmConfig
 from tokenmill.inference.vllm_server import VllmServer
-from tokenmill.kernels.jit import triton_kernels
+from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.parallel.devices import choose_dtype, describe, dtype_name
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.parts import divide
@@ -247,6 +247,8 @@ def _estimate(config: RolloutsConfig, request: EstimateRequest) -> JobEstimate:
         dtype=own.dtype,
         device=own.device,
         triton=own.triton,
+        plain=own.plain,
+        check_first_step=own.check_first_step,
     )
     found = estimate_alignment(options, request)
     if found.error is None:
@@ -307,7 +309,7 @@ def _open_engine(training: OnPolicyConfig, task: Task, tokenizer: Tokenizer | No
         model = Engine.from_checkpoint(source, options).model
         return lambda request, part: sample_part(model, request, part, num_parts, tokenizer=tokenizer)
 
-    with triton_kernels(is_on=training.triton):
+    with job_scope(plain=training.plain, triton=training.triton):
         yield load
 
 

@@ -1,0 +1,147 @@
+"""Named switches of all fast paths; with every one of them off, a process is in plain mode.
+
+Code asks ``is_on`` in every pass, so a switch can be flipped on a model that is already built. Flip it only
+between steps, since a recomputation must repeat its forward pass, and on all ranks alike, since some paths
+send other messages. The switches belong to the process, because backward passes run in another thread.
+
+>>> with turned_off(["rope"]), recording_use() as used:
+...     is_on("rope"), is_on("norm")
+(False, True)
+>>> used
+{'norm'}
+"""
+
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping
+from types import MappingProxyType
+from typing import Literal
+
+import torch
+
+__all__: list[str] = []
+
+FastPath = Literal[
+    "norm", "rope", "swiglu", "cross_entropy", "attention", "attention_merge", "paged_attention",
+    "grouped_mm", "convolution", "ssd", "quantized_matmul", "fp8_cast", "fla", "flash_library",
+    "torch_grouped_mm", "wide_matmul", "adamw", "fused_loss", "fused_accumulation", "batched_collectives",
+    "overlap", "cuda_graphs", "compile", "cpu_kernels",
+]  # fmt: skip
+
+TRITON_PATHS: Mapping[FastPath, str] = MappingProxyType(
+    {
+        "norm": "the RMSNorm kernel",
+        "rope": "the RoPE kernel",
+        "swiglu": "the SwiGLU kernel",
+        "cross_entropy": "the cross-entropy kernel",
+        "attention": "the attention kernel for soft caps and spans",
+        "attention_merge": "the merge kernel of ring attention",
+        "paged_attention": "the paged attention kernel",
+        "grouped_mm": "the grouped matmul kernel",
+        "convolution": "the causal convolution kernel",
+        "ssd": "the Mamba-2 kernel",
+        "quantized_matmul": "the kernel for quantized weights",
+        "fp8_cast": "the FP8 cast kernel",
+        "fla": "fla-core's scan",
+    }
+)
+"""The fast paths that ``triton: false`` turns off."""
+
+FAST_PATHS: Mapping[FastPath, str] = MappingProxyType(
+    {
+        **TRITON_PATHS,
+        "flash_library": "FlashAttention-3 or 4",
+        "torch_grouped_mm": "torch's grouped matmul",
+        "wide_matmul": "torch's matmul into float32",
+        "adamw": "fused AdamW",
+        "fused_loss": "the fused output layer and loss",
+        "fused_accumulation": "gradient accumulation inside matmuls",
+        "batched_collectives": "the coalescing of collectives",
+        "overlap": "the overlap of communication and computation",
+        "cuda_graphs": "the replay of CUDA graphs",
+        "compile": "torch.compile",
+        "cpu_kernels": "the set of CPU kernels",
+    }
+)
+"""Every fast path, and what messages call it."""
+
+_Reason = Literal["job", "block", "triton"]
+# The reasons are kept apart, so that the end of one does not turn on what another has turned off.
+_off: dict[_Reason, frozenset[FastPath]] = {"job": frozenset(), "block": frozenset(), "triton": frozenset()}
+# With an entry for each path, torch.compile guards only the switches that a graph has read.
+_is_on = dict.fromkeys(FAST_PATHS, True)
+_recordings: list[set[FastPath]] = []
+
+
+def is_on(name: FastPath) -> bool:
+    """Return whether a fast path may be taken, and note its use; so ask after all other conditions."""
+    if not _is_on[name]:
+        return False
+    if not torch.compiler.is_compiling():
+        for used in _recordings:
+            used.add(name)
+    return True
+
+
+def is_off(name: FastPath) -> bool:
+    """Return whether a fast path is off, without noting a use."""
+    return not _is_on[name]
+
+
+def off_now() -> frozenset[FastPath]:
+    """Return the fast paths that are off, for whatever reason."""
+    return _off["job"] | _off["block"] | _off["triton"]
+
+
+def turn_off(names: Iterable[FastPath]) -> None:
+    """Turn off fast paths until the enclosing ``job_scope`` ends, or the process."""
+    _set("job", _off["job"].union(names))
+
+
+@contextlib.contextmanager
+def turned_off(names: Iterable[FastPath]) -> Iterator[None]:
+    """Turn off more fast paths within a block; ``FAST_PATHS`` gives plain mode."""
+    with _restoring("block"):
+        _set("block", _off["block"].union(names))
+        yield
+
+
+@contextlib.contextmanager
+def job_scope(*, plain: bool = False, triton: bool = True) -> Iterator[None]:
+    """Apply a job's options within a block. Its end also undoes ``turn_off`` and ``allow_triton``."""
+    with _restoring("job"), _restoring("triton"):
+        turn_off(FAST_PATHS if plain else ())
+        allow_triton(is_allowed=triton)
+        yield
+
+
+def allow_triton(*, is_allowed: bool) -> bool:
+    """Set the option ``triton`` of this process, and return its former value."""
+    was_allowed = not _off["triton"]
+    _set("triton", frozenset(() if is_allowed else TRITON_PATHS))
+    return was_allowed
+
+
+@contextlib.contextmanager
+def recording_use() -> Iterator[set[FastPath]]:
+    """Yield a set that collects the fast paths which this rank takes within the block."""
+    _recordings.append(set())
+    try:
+        yield _recordings[-1]
+    finally:
+        _recordings.pop()
+
+
+@contextlib.contextmanager
+def _restoring(reason: _Reason) -> Iterator[None]:
+    before = _off[reason]
+    try:
+        yield
+    finally:
+        _set(reason, before)
+
+
+def _set(reason: _Reason, names: frozenset[FastPath]) -> None:
+    assert names <= FAST_PATHS.keys(), f"no such fast paths: {sorted(names - FAST_PATHS.keys())}"
+    _off[reason] = names
+    off = off_now()
+    _is_on.update({name: name not in off for name in FAST_PATHS})
