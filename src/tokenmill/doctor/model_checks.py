@@ -1,4 +1,4 @@
-"""Checks with whole models: training in each layout against one rank, its speed, and generation."""
+"""Checks with models: training in each layout against plain mode on one rank, its speed, and generation."""
 
 import contextlib
 import copy
@@ -18,12 +18,14 @@ from tokenmill.doctor.workloads import layouts, parity_training, small_model, sp
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
 from tokenmill.models.parameters import initialise
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.learner import StepResult, build_learner
 from tokenmill.training.loader import Loader
+from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__ = ["check_alone", "check_generation", "check_layouts", "check_speed"]
@@ -64,7 +66,8 @@ def _steps(config: TrainerConfig, world: World, dtype: Any) -> Iterator[StepResu
     with contextlib.closing(Loader({"tokens": stream}, weights=config.mixture, seed=0)) as loader:
         learner = build_learner(replace(config, dtype=dtype), config.model, world, loader)
         for step in range(1, config.num_steps + 1):
-            yield learner.learn(step)
+            yield learner.learn(step, overlap=world.device.type == "cuda")
+        learner.model.finish_update()
 
 
 def _curve(config: TrainerConfig, world: World, dtype: str) -> list[float]:
@@ -80,12 +83,16 @@ def _kinds(world_size: int) -> dict[str, bool]:
 
 
 def check_alone(journal: CheckJournal, world_size: int, device: torch.device, dtype: str) -> None:
-    """Train on this rank alone: the reference of the layouts, and the same numbers on every sound device."""
+    """Train on this rank alone: in plain mode, which is the reference of the layouts, and with fast paths."""
     world = World(rank=0, mesh=Mesh(), device=device, store=None, timeout_seconds=1.0)
     for name, has_experts in _kinds(world_size).items():
-        with journal.check(f"alone/{name}") as result:
-            config = parity_training(world_size, is_gpu=device.type == "cuda", has_experts=has_experts)
+        config = parity_training(world_size, is_gpu=device.type == "cuda", has_experts=has_experts)
+        with journal.check(f"alone/{name}") as result, turned_off(FAST_PATHS):
             result["curve"] = _curve(replace(config, microbatch_size=2), world, dtype)
+            result["tolerance"] = _TRAINING_TOLERANCES[dtype]
+        with journal.check(f"fast paths/{name}") as result:
+            recomputing = replace(config, parallel=ParallelConfig(recompute="selective"))
+            result["curve"] = _curve(recomputing, world, dtype)
             result["tolerance"] = _TRAINING_TOLERANCES[dtype]
 
 
@@ -164,7 +171,10 @@ def _generation(config: EngineConfig, *, is_gpu: bool) -> CheckResult:
 def check_generation(journal: CheckJournal, device: torch.device, dtype: str) -> None:
     """Generate with the paged KV cache, on a GPU eagerly and by CUDA graphs, against the model on the CPU."""
     is_gpu = device.type == "cuda"
-    config = EngineConfig(device=str(device), dtype=dtype, seq_len=128, cache_tokens=1024)
+    # The engine's own check would turn off a faulty kernel, and so hide it from this check and later ones.
+    config = EngineConfig(
+        device=str(device), dtype=dtype, seq_len=128, cache_tokens=1024, check_first_step=False
+    )
     for name in ("eager", "CUDA graphs") if is_gpu else ("eager",):
         with journal.check(f"generation/{name}") as result:
             result.update(_generation(replace(config, cuda_graphs=name != "eager"), is_gpu=is_gpu))

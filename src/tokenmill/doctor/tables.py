@@ -102,14 +102,19 @@ def _collective_table(evidence: Evidence) -> EstimateTable:
 
 
 def _model_table(evidence: Evidence) -> EstimateTable:
-    titles = {"alone": "one rank, {} model", "layout": "{}", "generation": "generation, {}"}
+    titles = {
+        "alone": "one rank, {} model, plain mode",
+        "fast paths": "one rank, {} model",
+        "layout": "{}",
+        "generation": "generation, {}",
+    }
     rows = (
         (title.format(name), *_verdict(evidence, f"{group}/{name}"))
         for group, title in titles.items()
         for name in evidence.names(group)
     )
     columns = ("check", "state", "deviation", "allowed")
-    return _table("Training against one rank, generation against a plain forward pass", columns, rows)
+    return _table("Training against plain mode on one rank, generation against the CPU", columns, rows)
 
 
 def _speed_table(diagnosis: Diagnosis) -> EstimateTable:

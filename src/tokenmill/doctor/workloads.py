@@ -12,6 +12,8 @@ from tokenmill.training.trainer_config import TrainerConfig
 __all__ = ["layouts", "parity_training", "small_model", "speed_training"]
 
 _LARGE_GPU_BYTES = 30e9
+_MAX_DIRECT_RANKS = 16
+"""Most ranks that shard a matrix in a direct bucket; the matrix grows with them, and one GPU must hold it."""
 
 
 def small_model(*, is_gpu: bool, has_experts: bool = False) -> TransformerConfig:
@@ -35,7 +37,7 @@ def small_model(*, is_gpu: bool, has_experts: bool = False) -> TransformerConfig
 def layouts(world_size: int) -> dict[str, ParallelConfig]:
     """Name -> layout, for each that so many ranks allow; data parallelism takes the remaining ranks.
 
-    >>> list(layouts(1)), list(layouts(5))
+    >>> list(layouts(1)), list(layouts(5))[:4]
     ([], ['dp', 'dp, sharded optimizer', 'dp, sharded gradients', 'dp, sharded parameters'])
     """
     if world_size == 1:
@@ -43,13 +45,15 @@ def layouts(world_size: int) -> dict[str, ParallelConfig]:
     found = {"dp": ParallelConfig(sharding="none")}
     for kind in ("optimizer", "gradients", "parameters"):
         found[f"dp, sharded {kind}"] = ParallelConfig(sharding=kind)
+    found["dp, sharded parameters, recomputed"] = ParallelConfig(sharding="parameters", recompute="full")
     size = next((size for size in (2, 3) if world_size % size == 0), 0)
+    for group_size in (size, _count_direct_ranks(world_size)):
+        if 1 < group_size < world_size:
+            found[f"dp, parameters sharded over {group_size}"] = ParallelConfig(
+                sharding="parameters", shard_group_size=group_size
+            )
     if not size:
         return found
-    if world_size > size:
-        found[f"dp, parameters sharded over {size}"] = ParallelConfig(
-            sharding="parameters", shard_group_size=size
-        )
     found[f"tp {size}"] = ParallelConfig(tp=size, sequence_parallel=True)
     found[f"pp {size}"] = ParallelConfig(pp=size)
     found[f"cp {size}"] = ParallelConfig(cp=size)
@@ -59,10 +63,24 @@ def layouts(world_size: int) -> dict[str, ParallelConfig]:
     return found
 
 
+def _count_direct_ranks(world_size: int) -> int:
+    return max(size for size in range(1, _MAX_DIRECT_RANKS + 1) if world_size % size == 0)
+
+
+def _parity_model(world_size: int, *, is_gpu: bool, has_experts: bool) -> TransformerConfig:
+    """Return the small model; on GPUs the dense one has the heads and the direct buckets of real models."""
+    model = small_model(is_gpu=is_gpu, has_experts=has_experts)
+    if has_experts or not is_gpu:
+        return model
+    # Half a square matrix for each rank is just above ``parallel.parts.MIN_OWN_BUCKET_VALUES``.
+    unit = _count_direct_ranks(world_size) * model.hidden_size // 2
+    return replace(model, head_dim=128, intermediate_size=-(-model.intermediate_size // unit) * unit)
+
+
 def parity_training(world_size: int, *, is_gpu: bool, has_experts: bool) -> TrainerConfig:
     """Return a training of two steps, which every layout must compute alike."""
     return TrainerConfig(
-        model=small_model(is_gpu=is_gpu, has_experts=has_experts),
+        model=_parity_model(world_size, is_gpu=is_gpu, has_experts=has_experts),
         seq_len=384 if is_gpu else 24,
         batch_size=2 * world_size,
         microbatch_size=1,
