@@ -86,6 +86,11 @@ def assume_passed(*, is_assumed: bool = True) -> None:
     _switch.is_assumed = is_assumed
 
 
+def is_assumed_passed() -> bool:
+    """Return whether ``assume_passed`` is in effect."""
+    return bool(_switch.is_assumed)
+
+
 def measure_deviation(check: LibraryCheck, device: torch.device) -> float:
     """Return the largest error of outputs and gradients, each relative to the largest value of its tensor.
 

@@ -1,0 +1,50 @@
+"""The search for the fast paths that make a computation differ from plain mode.
+
+It begins in plain mode and turns fast paths on again, half of the remaining ones at a time. So it finds
+several faulty ones, also one that only takes over from another, and has measured what it leaves on.
+"""
+
+from collections.abc import Callable, Collection, Sequence
+
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, off_now, turned_off
+
+__all__: list[str] = []
+
+_CLEARED_SHARE = 0.75
+"""A pass must come this far below the mismatch. Otherwise a fault just at the tolerance would pass, and the
+sound kernel whose rounding tips it over would be blamed."""
+
+
+def find_faulty(
+    measure: Callable[[], float], used: Collection[FastPath], excess: float
+) -> tuple[FastPath, ...]:
+    """Return the fast paths without which a mismatch is gone; none if they do not explain it.
+
+    That is so if plain mode differs from itself, or if the mismatch does not come again.
+
+    Args:
+        measure: computes with the fast paths that are on, and returns the deviation from plain mode in
+            multiples of its tolerance; NaN or infinity for a failure. It must be the same on all ranks.
+        used: the fast paths that any rank took in the mismatch.
+        excess: what ``measure`` returned for the mismatch.
+    """
+    limit = _CLEARED_SHARE * excess if _CLEARED_SHARE * excess < 1 else 1.0
+    candidates = [name for name in FAST_PATHS if name not in off_now()]
+    off = set(candidates)
+
+    def agrees_with(names: Sequence[FastPath]) -> bool:
+        with turned_off(off.difference(names)):
+            return measure() <= limit
+
+    def clear(names: Sequence[FastPath]) -> None:
+        if not names or agrees_with(names):
+            off.difference_update(names)
+        elif len(names) > 1:
+            clear(names[: len(names) // 2])
+            clear(names[len(names) // 2 :])
+
+    if not agrees_with(()):
+        return ()
+    clear([name for name in candidates if name in used])
+    clear([name for name in candidates if name not in used])
+    return tuple(name for name in candidates if name in off)
