@@ -58,6 +58,7 @@ from tokenmill.executors.quota.intermediates import releases, with_release
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.executors.secrets.declared import describe_webhooks, find_signed_inputs, recipe_redactor
 from tokenmill.executors.secrets.streams import hide_in_streams
+from tokenmill.executors.sites import fabric_settings
 from tokenmill.executors.sites.user_settings import with_user_secrets
 from tokenmill.operations import report as reports
 from tokenmill.operations.billing.text import print_bill
@@ -145,6 +146,7 @@ def start_run(
         loaded, estimates = fit_recipe(loaded, run.file, run_dir, manner.hardware, run.overrides)
     if run.file or run.is_recorded:  # evaluate has no file, and names the weights itself
         print_commits(loaded, run_dir, output)
+    warn_of_fabric_settings(loaded, run_dir, executor)
     if manner.dry_run:
         _show_dry_run(replace(run, recipe=loaded), manner, executor, telling, output)
         return
@@ -222,6 +224,13 @@ def _warn_of_stale_modules(recipe: Recipe) -> None:
             "local and load_model still use the OLD code: restart the kernel, or use importlib.reload",
             file=sys.stderr,
         )
+
+
+def warn_of_fabric_settings(recipe: Recipe, run_dir: str, executor: Executor) -> None:
+    """Name the settings of NCCL and libfabric, of this shell or of the run's last, that jobs will not get."""
+    if isinstance(executor, HasSite):
+        fabric_settings.warn_of_left_out(recipe, executor.site, is_queued=executor.queues)
+    fabric_settings.warn_of_lost(run_dir, site_of(executor))
 
 
 def _warn_of_signed_inputs(recipe: Recipe, run_dir: str) -> None:
@@ -317,6 +326,7 @@ def _save_options(
     if work.command:
         save_command(run_dir, work.command)
     save_placement(run_dir, placement)
+    fabric_settings.record_settings(work.recipe, run_dir)
     save_notify_options(run_dir, notifier.options)
     save_planned_seconds(run_dir, work.planned_seconds)
 

@@ -10,7 +10,7 @@ import typer
 from tokenmill import recipes
 from tokenmill.api.driving import DriverArguments, drive_run, leave_run, with_secrets
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
-from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
+from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, site_of, use_frozen_code
 from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
 from tokenmill.environment import variable
 from tokenmill.errors import IdentityError
@@ -20,6 +20,7 @@ from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.record.files import locate_run_file
 from tokenmill.executors.record.repeating import use_repeated_modules
 from tokenmill.executors.run_state import driver_of, read_run
+from tokenmill.executors.sites.fabric_settings import warn_of_lost
 from tokenmill.executors.waiting.episodes import forget_refusals
 
 __all__: list[str] = []
@@ -59,6 +60,7 @@ def _drive(
     check_kind(controller, executor)
     if detach or controller == "process":  # a user has typed this command
         forget_refusals(run_dir)
+        warn_of_lost(run_dir, site_of(executor))
     if detach:
         check_kind("gate", executor)
         leave_run(run_dir, controller, executor)

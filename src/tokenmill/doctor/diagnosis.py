@@ -6,8 +6,9 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from tokenmill.doctor.evidence import Evidence
+from tokenmill.doctor.fabric_findings import find_slow_fabrics, find_unused_fabrics
 from tokenmill.doctor.findings import Finding, find
-from tokenmill.doctor.hardware import TrainingSpeed, measured_hardware, training_speed
+from tokenmill.doctor.hardware import TrainingSpeed, expected_hardware, measured_hardware, training_speed
 from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.executors.sites.site import Site
 
@@ -64,6 +65,10 @@ class Diagnosis:
 def diagnose(evidence: Evidence, name: str, site: Site | None, known: Sequence[Hardware]) -> Diagnosis:
     """Judge the evidence of a ``site``, or of one machine; ``known`` as in ``measured_hardware``."""
     findings = find(evidence, settle_seconds=site.settle_seconds if site else None)
+    if evidence.is_gpu:
+        findings += find_unused_fabrics(evidence)
+        findings += find_slow_fabrics(evidence, expected_hardware(evidence, known))
+        findings.sort(key=lambda finding: finding.kind == "warning")
     hardware = measured_hardware(evidence, name, known)
     speeds = training_speed(evidence, hardware) if hardware else []
     if hardware and evidence.is_gpu:

@@ -34,6 +34,17 @@ def _dtype(evidence: Evidence) -> Any:
     return statistics.mode(evidence.values("node/device", "dtype").values())
 
 
+def expected_hardware(evidence: Evidence, known: Sequence[Hardware]) -> Hardware:
+    """Return the first of the ``known`` descriptions that has the devices' name, or one without speeds."""
+    matches = (each for each in known if each.device_name == gpu_name(evidence))
+    return next(matches, _GPU if evidence.is_gpu else Hardware(name=""))
+
+
+def gpu_name(evidence: Evidence) -> str:
+    """Return the name that most GPUs have; empty for CPUs."""
+    return str(statistics.mode(evidence.values("node/device", "name").values())) if evidence.is_gpu else ""
+
+
 def measured_hardware(evidence: Evidence, name: str, known: Sequence[Hardware]) -> Hardware | None:
     """Description of the median device; None if the gang did not get to its last collective.
 
@@ -46,8 +57,7 @@ def measured_hardware(evidence: Evidence, name: str, known: Sequence[Hardware]) 
     if not flops or (evidence.world_size > 1 and not evidence.names("latency")):
         return None
     device_name, dtype = statistics.mode(evidence.values("node/device", "name").values()), _dtype(evidence)
-    matches = (each for each in known if each.device_name == (device_name if evidence.is_gpu else ""))
-    base = next(matches, _GPU if evidence.is_gpu else Hardware(name=""))
+    base = expected_hardware(evidence, known)
     peak = base.peak_flops.get(dtype, flops)
     shares = (_MATMUL_SHARE, _ATTENTION_SHARE) if evidence.is_gpu else (1.0, 1.0)
     nodes = ranks_by_node([record.node for record in evidence.records])

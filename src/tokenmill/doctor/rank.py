@@ -12,6 +12,7 @@ from tokenmill.doctor.library_checks import check_libraries
 from tokenmill.doctor.pairs import network_partners
 from tokenmill.environment import variable
 from tokenmill.errors import ConfigError
+from tokenmill.executors.gangs.fabric import TRANSPORT_KEY
 from tokenmill.executors.job import Task
 from tokenmill.executors.worker import VISIBLE_GPUS
 from tokenmill.kernels.jit import reporting_compilations
@@ -49,9 +50,10 @@ def check_rank(config: DoctorConfig, task: Task) -> None:
         model_checks.check_generation(journal, device, facts["dtype"])
         model_checks.check_alone(journal, task.world_size, device, facts["dtype"])
         task.world.barrier()
-        with journal.check("connect/all ranks", is_fatal=True):
+        with journal.check("connect/all ranks", is_fatal=True) as result:
             mesh = Mesh(dp=task.world_size)
             world = connect(task, mesh, device, timeout_seconds=task.world.timeout_seconds)
+            result.update(task.findings.get(TRANSPORT_KEY, {}))
         with world:
             if task.world_size > 1:
                 link_checks.check_pairs(journal, world, nodes)

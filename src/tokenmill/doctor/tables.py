@@ -62,6 +62,7 @@ def _version_table(evidence: Evidence) -> EstimateTable:
         "dtype": evidence.values("node/device", "dtype"),
     }
     facts |= {key: evidence.values("node/versions", key) for key in keys}
+    facts["NCCL network"] = evidence.values("connect/all ranks", "network")
     facts["sandbox"] = evidence.values("node/sandbox", "isolation")
     rows = (
         (key, " | ".join(sorted({each or _NONE for each in values.values()})))

@@ -30,7 +30,7 @@ from tokenmill.executors.evidence.records import (
     AttemptFailure,
 )
 from tokenmill.executors.failures import error_class
-from tokenmill.executors.gangs.gpu_health import check_gpu_health
+from tokenmill.executors.gangs.gpu_health import check_gpu_health, roll_call_seconds
 from tokenmill.executors.gangs.hang import watch_for_hang
 from tokenmill.executors.gangs.roll_call import call_roll, check_size, stop_check
 from tokenmill.executors.gangs.world import FileWorld, TaskWorld
@@ -379,7 +379,7 @@ def _work_and_commit(
         check_size(task)
         check_gpu_health(task)
     if task.world_size > 1:
-        task.findings |= call_roll(task, folder.record["identity"])
+        task.findings |= call_roll(task, folder.record["identity"], timeout_seconds=roll_call_seconds(task))
     task.signs += 1  # arms the hang watchdog
     with heartbeat.interruptible() if heartbeat else nullcontext():
         function(config, task)

@@ -25,6 +25,7 @@ EventKind = Literal[
     "stall",
     "loss_spike",
     "straggler",
+    "slow_network",
     "excluded_node",
     "low_disk",
     "storage_outage",

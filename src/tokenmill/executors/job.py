@@ -156,6 +156,8 @@ class Resources:
     are the tensor and the expert parallel groups of the job's config."""
     section: str = added("")
     """Name among the site's ``sections`` that places this job; empty: it is placed as a CPU or a GPU job."""
+    gpu_check_seconds: float = added(30.0)
+    """Time that one call of the driver may take when a gang checks its GPUs' health; 0: NVML is not asked."""
 
     def __post_init__(self) -> None:
         check_range(self, "tasks", "cpus", "gpus", "memory_bytes", "time_seconds", at_least=0)
@@ -174,6 +176,7 @@ class Resources:
             )
         check_range(self, "segments", at_least=1)
         check_range(self, "tasks_per_node", "spare_nodes", at_least=0)
+        check_range(self, "gpu_check_seconds", at_least=0, at_most=3600)
         check_range(self, "node_groups", at_least=1)
         object.__setattr__(self, "node_groups", tuple(self.node_groups))
         self._check_nodes()
@@ -292,8 +295,9 @@ class Job:
     def recorded(self) -> dict[str, Any]:
         """Return the values for a run folder, without the empty ones that earlier releases would refuse."""
         values = {key: value for key, value in asdict(self).items() if value or key != "allow_modules"}
-        if not self.resources.section:
-            del values["resources"]["section"]
+        for key in ("section", "gpu_check_seconds"):
+            if getattr(self.resources, key) == getattr(Resources, key):
+                del values["resources"][key]
         return values
 
 

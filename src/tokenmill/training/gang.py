@@ -31,6 +31,7 @@ from tokenmill.environment import (
     variable,
 )
 from tokenmill.errors import GangError, NodeError
+from tokenmill.executors.gangs.fabric import reporting_transport
 from tokenmill.executors.gangs.flight_recorder import start_flight_recorder
 from tokenmill.executors.gangs.roll_call import spans_nodes, stop_check
 from tokenmill.executors.job import Task, TaskStopped
@@ -82,11 +83,14 @@ def connect(task: Task, mesh: Mesh, device: torch.device, *, timeout_seconds: fl
         return world
     store, own = _meet(task, _own_addresses(task, device), timeout_seconds)
     _bind_collectives(own)
+    reporting: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
     if device.type == "cuda":
         start_flight_recorder(task)
+        reporting = reporting_transport(task, spans_nodes=not own.is_loopback)
     try:
-        world = make_world(store=store)
-        check_sum(world)
+        with reporting:
+            world = make_world(store=store)
+            check_sum(world)  # NCCL connects its links at the first collective
     except GangError as error:
         name = "NCCL_SOCKET_IFNAME" if device.type == "cuda" else _GLOO
         raise GangError(

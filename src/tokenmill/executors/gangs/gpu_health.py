@@ -1,21 +1,35 @@
 """Health of a rank's GPUs by NVML, before the rank starts to work; ``gpu_probe`` makes the queries."""
 
 import contextlib
+import io
 import json
+import selectors
 import subprocess
-import tempfile
 from collections.abc import Iterable
 from pathlib import Path
+from typing import NamedTuple
 
 from tokenmill.child_python import python_command
 from tokenmill.errors import NodeError
-from tokenmill.executors.job import Task
+from tokenmill.executors.gangs.roll_call import START_SECONDS
+from tokenmill.executors.job import Resources, Task
 
 __all__ = ["check_gpu_health", "count_own_gpus", "read_driver_version"]
 
-_MAX_SECONDS = 30.0
-"""Time after which a call hangs. A sound node takes a few seconds if it must first initialise its GPUs."""
 _KILL_SECONDS = 1.0
+_NUM_AWAITED_CALLS = 10
+"""Slow calls for which the other ranks wait; only the few that initialise a GPU are slow, in each try."""
+
+
+class _Answers(NamedTuple):
+    driver: str
+    faults: list[str]
+    hung_call: str
+
+
+def roll_call_seconds(task: Task) -> float:
+    """Return the time for which ranks wait for one that may still be checking its GPUs."""
+    return max(START_SECONDS, _NUM_AWAITED_CALLS * task.job.resources.gpu_check_seconds)
 
 
 def count_own_gpus(task: Task) -> int:
@@ -32,41 +46,59 @@ def check_gpu_health(task: Task) -> None:
         NodeError: a GPU is lost, has uncorrectable ECC errors or bad memory rows, or its driver hangs.
     """
     count = count_own_gpus(task)
-    if not count:
+    seconds = task.job.resources.gpu_check_seconds
+    if not count or not seconds:
         return
     # a rank computes on the GPU of its local rank; one with several is taken to use its share too
     indices = {task.local_rank, *range(task.local_rank * count, (task.local_rank + 1) * count)}
-    if faults := [line["fault"] for line in _probe(indices) if "fault" in line]:
+    answers = _probe(indices, seconds)
+    if answers.hung_call and not answers.faults:
+        # Without persistence mode the first call initialises the GPUs, for all ranks of the node in turn.
+        task.log.warning("the GPU's driver took over %g s for %s; trying again", seconds, answers.hung_call)
+        answers = _probe(indices, seconds)
+    got = "; ".join(answers.faults)
+    remedy = "the GPU needs a reset or a replacement"
+    if answers.hung_call and not got:
+        got = f"the driver does not return from {answers.hung_call} within {seconds:g} s, at the second try"
+        remedy = f"if it is only slow, --set jobs.{task.job.name}.resources.gpu_check_seconds={4 * seconds:g}"
+    if got:
         raise NodeError(
             "a GPU of this node is faulty",
             where=f"node {task.host}, rank {task.rank}",
             names_rank=True,
             expected="a GPU that answers, without uncorrectable memory errors",
-            got="; ".join(faults),
+            got=got,
             fix="report the node to the cluster's administrators, with the output of `nvidia-smi -q` on it; "
-            "the GPU needs a reset or a replacement",
+            f"{remedy}",
         )
 
 
 def read_driver_version() -> str:
     """Version of this node's NVIDIA driver; empty if none answers."""
-    return next((line["driver"] for line in _probe(()) if "driver" in line), "")
+    return _probe((), Resources.gpu_check_seconds).driver
 
 
-def _probe(indices: Iterable[int]) -> list[dict[str, str]]:
-    """The lines of the probe; if it hangs, one more with a fault that names the call."""
+def _probe(indices: Iterable[int], call_seconds: float) -> _Answers:
+    """Run the probe until it ends, or has been silent for ``call_seconds``."""
     command = python_command("-I", "-S", str(Path(__file__).with_name("gpu_probe.py")), *map(str, indices))
-    with tempfile.TemporaryFile() as output:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output)
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(_MAX_SECONDS)
-        if hangs := process.poll() is None:
-            process.kill()
-            with contextlib.suppress(subprocess.TimeoutExpired):  # no signal ends a call within the kernel
-                process.wait(_KILL_SECONDS)
-        output.seek(0)
-        lines = [json.loads(line) for line in output if line.startswith(b"{")]
+    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, bufsize=0)
+    assert process.stdout is not None
+    output = b""
+    with process.stdout as pipe, selectors.DefaultSelector() as selector:
+        selector.register(pipe, selectors.EVENT_READ)
+        # The probe prints a line before each call, so every call gets the whole time.
+        while is_answering := bool(selector.select(call_seconds)):
+            data = pipe.read(io.DEFAULT_BUFFER_SIZE)
+            if not data:
+                break
+            output += data
+        process.kill()
+    with contextlib.suppress(subprocess.TimeoutExpired):  # no signal ends a call within the kernel
+        process.wait(_KILL_SECONDS)
+    lines = [json.loads(line) for line in output.splitlines() if line.startswith(b"{")]
     calls = [line["call"] for line in lines if "call" in line]
-    if hangs and calls:  # without a call, Python was slow to start
-        lines.append({"fault": f"the driver does not return from {calls[-1]} within {_MAX_SECONDS:g} s"})
-    return lines
+    return _Answers(
+        driver=next((line["driver"] for line in lines if "driver" in line), ""),
+        faults=[line["fault"] for line in lines if "fault" in line],
+        hung_call=calls[-1] if calls and not is_answering else "",  # without one, Python was slow to start
+    )

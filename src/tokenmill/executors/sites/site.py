@@ -60,7 +60,7 @@ class Site:
     network_interface: str = ""
     """Interface over which the ranks of a gang connect, such as ib0; empty: one that the others reach."""
     environment: tuple[str, ...] = ()
-    """Names of variables passed from the submitting shell to jobs; nothing else is passed."""
+    """Variables passed from the submitting shell to jobs, beside those of caches, Hub and network."""
     variables: Mapping[str, str] = field(default_factory=dict)
     """Variables set in jobs. Their values are visible in scripts: no secrets."""
     secrets: Mapping[str, str] = field(default_factory=dict)

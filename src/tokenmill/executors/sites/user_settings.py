@@ -1,4 +1,4 @@
-"""The user's cache, Hub and proxy settings, which jobs get without being named in the site's file.
+"""The user's cache, Hub, proxy and network settings, which jobs get without being named in the site's file.
 
     a plain value                     ──▶ ``Site.environment`` ──▶ sbatch, the container and its mounts
     a token, a URL with credentials   ──▶ a private file in the user's cache ──▶ the run's secrets
@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from tokenmill.environment import set_defaults, user_variable
 from tokenmill.executors import secrets
+from tokenmill.executors.sites.fabric_settings import list_passed_settings
 from tokenmill.executors.sites.site import Site
 
 __all__ = ["with_user_secrets", "with_user_settings"]
@@ -59,7 +60,7 @@ def with_user_settings(site: Site) -> Site:
     plain = [name for name, value in _of_shell(site).items() if not _is_secret(name, value)]
     # one that is not set now may become a secret of this process: see with_user_secrets
     kept = [name for name in site.environment if name in plain or name not in _NAMES]
-    return replace(site, environment=tuple(dict.fromkeys((*kept, *plain))))
+    return replace(site, environment=tuple(dict.fromkeys((*kept, *plain, *list_passed_settings(site)))))
 
 
 def with_user_secrets(files: Mapping[str, str], site: Site) -> dict[str, str]:

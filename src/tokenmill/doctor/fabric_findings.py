@@ -1,0 +1,50 @@
+"""Faults of the links that all nodes may share, and that a comparison between nodes therefore misses."""
+
+import statistics
+from collections.abc import Iterator
+
+from tokenmill.doctor.evidence import Evidence
+from tokenmill.doctor.findings import Finding, link_bandwidths
+from tokenmill.executors.gangs.fabric import FABRIC_FIXES
+from tokenmill.executors.planning.hardware import Hardware
+from tokenmill.html import units
+
+__all__: list[str] = []
+
+_WARNING_SHARE = 0.25
+"""A sound pair of GPUs may have a third of the file's bandwidth, on a board of four without a switch."""
+_FAULT_SHARE = 0.05
+"""Less than eight GPUs get from one shared port of half the file's speed, the least that is built on purpose."""
+_FIXES = {
+    "node_bandwidth": "nvidia-smi topo -m should show NVLink, and NCCL_P2P_DISABLE should not be set",
+    "network_bandwidth": "the line `NCCL transport` in the logs should name the fast network, and GDRDMA",
+}
+
+
+def find_unused_fabrics(evidence: Evidence) -> Iterator[Finding]:
+    """Yield a fault for ranks whose NCCL uses sockets although their node has a fast network."""
+    unused = evidence.values("connect/all ranks", "unused_fabric")
+    for fabric, fix in FABRIC_FIXES.items():
+        if ranks := [rank for rank, name in unused.items() if name == fabric]:
+            text = f"{evidence.describe(ranks)}: NCCL uses TCP sockets between nodes that have {fabric}"
+            yield Finding(kind="slow", text=text, fix=fix)
+
+
+def find_slow_fabrics(evidence: Evidence, expected: Hardware) -> Iterator[Finding]:
+    """Yield a finding for each kind of link whose median is far below that of a hardware file."""
+    scope = "all ranks" if len(set(evidence.nodes.values())) == 1 else "within a node"
+    within = evidence.values(f"collective/all-gather, {scope}", "bandwidth")
+    between = link_bandwidths(evidence, "network link")
+    for key, where, speeds in (
+        ("node_bandwidth", "within a node", list(within.values())),
+        ("network_bandwidth", "between nodes", list(between.values())),
+    ):
+        wanted = getattr(expected, key)
+        median = statistics.median(speeds or [wanted])
+        if median < _WARNING_SHARE * wanted:
+            yield Finding(
+                kind="slow" if median < _FAULT_SHARE * wanted else "warning",
+                text=f"links {where} carry {units.size(median)}/s for a GPU, where the hardware file "
+                f"{expected.name} has {units.size(wanted)}/s",
+                fix=f"{_FIXES[key]}; if the links are built so, add --hardware FILE with their {key}",
+            )

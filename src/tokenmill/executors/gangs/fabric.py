@@ -1,0 +1,80 @@
+"""The fast network of a node, and an alert if NCCL goes past it: the job would run, but many times slower."""
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+from tokenmill.errors import GangError
+from tokenmill.executors.gangs.nccl_log import NcclLog, capture_nccl_log, read_nccl_settings
+from tokenmill.executors.job import Task
+
+__all__: list[str] = []
+
+TRANSPORT_KEY = "nccl"
+"""Key of ``Task.findings`` with the network, the links, and the fabric that is not used, if there is one."""
+_PLUGIN_FIX = "put aws-ofi-nccl and libfabric on LD_LIBRARY_PATH, as in the site example_{}"
+FABRIC_FIXES = {
+    "InfiniBand": "the job needs libibverbs and /dev/infiniband, also in a container",
+    "Slingshot": _PLUGIN_FIX.format("slingshot"),
+    "EFA": _PLUGIN_FIX.format("efa"),
+}
+_CHOOSING_SETTINGS = ("NCCL_NET", "NCCL_NET_PLUGIN", "NCCL_IB_DISABLE", "NCCL_IB_HCA", "FI_PROVIDER")
+_AMAZON_PCI_VENDOR = "0x1d0f"
+_ROOT = Path("/")
+
+
+def find_fabric() -> str:
+    """Return the name of this node's fast network; empty if it has none."""
+    # A container sees the host's /sys even if it lacks the devices, which is a common cause of sockets.
+    if any(_ROOT.glob("sys/class/cxi/cxi*")) or any(_ROOT.glob("dev/cxi[0-9]*")):
+        return "Slingshot"
+    # Ports without a cable are listed too, and so are many plain Ethernet cards.
+    for port in sorted(_ROOT.glob("sys/class/infiniband/*/ports/*")):
+        if not _read(port / "state").endswith("ACTIVE"):
+            continue
+        if _read(port.parents[1] / "device/vendor") == _AMAZON_PCI_VENDOR:
+            return "EFA"
+        if _read(port / "link_layer") == "InfiniBand":
+            return "InfiniBand"
+    return ""
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(encoding="utf-8").strip()
+    except OSError:
+        return ""
+
+
+@contextlib.contextmanager
+def reporting_transport(task: Task, *, spans_nodes: bool) -> Iterator[None]:
+    """Log the transport of a block that starts NCCL and runs a collective; alert of an unused fabric."""
+    with capture_nccl_log() as log:
+        try:
+            yield
+        except GangError:
+            _log_clues(task, log)
+            raise
+    transport = log.read()
+    task.log.info("%s", transport.describe(spans_nodes=spans_nodes))
+    unused = find_fabric() if spans_nodes and transport.uses_sockets else ""
+    task.findings[TRANSPORT_KEY] = {
+        "network": transport.network_label if spans_nodes else "",
+        "links": list(transport.links),
+        "unused_fabric": unused,
+    }
+    if not unused:
+        return
+    _log_clues(task, log)
+    task.findings[TRANSPORT_KEY]["clues"] = [task.redact(clue) for clue in log.clues]
+    settings = read_nccl_settings()
+    chosen = [f"check {name}={settings[name]}" for name in _CHOOSING_SETTINGS if settings.get(name)]
+    fix = "; ".join([*chosen, FABRIC_FIXES[unused]])
+    text = f"NCCL uses TCP sockets between nodes, although {task.host} has {unused}: {fix}"
+    task.alert("slow_network", text, key=task.attempt, host=task.host, fabric=unused)
+
+
+def _log_clues(task: Task, log: NcclLog) -> None:
+    log.read()
+    for clue in log.clues:
+        task.log.info("NCCL's log: %s", clue)

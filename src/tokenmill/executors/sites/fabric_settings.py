@@ -1,0 +1,123 @@
+"""The settings of NCCL and libfabric in the user's shell: which ones jobs get, and a warning for the others.
+
+Without them NCCL falls back to TCP in silence. Their values travel in the environment of ``sbatch`` and are
+not stored: some name libraries to load, which a run folder must not decide for a colleague who resumes it.
+A run records only which settings it had, so that a command in another shell can name those that it lacks.
+"""
+
+import glob
+import re
+
+from tokenmill import storage
+from tokenmill.environment import user_variable, variable, variables
+from tokenmill.executors import secrets
+from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.submissions import warn_once
+
+__all__: list[str] = []
+
+_SETTING = re.compile(
+    r"(NCCL|RCCL|TORCH_NCCL|TORCH_FR|OFI_NCCL|FI|CXI|UCX|SHARP|RDMAV)_\w+|HSA_FORCE_FINE_GRAIN_PCIE", re.ASCII
+)
+_NOT_FOR_ALL_NODES = ("NCCL_HOSTID", "NCCL_COMM_ID")
+_LOGGING_PREFIXES = ("NCCL_DEBUG", "FI_LOG_")
+"""Settings that are meant for one try, so that a later command does not miss them."""
+_LIBRARY_PATH = "LD_LIBRARY_PATH"
+"""Every job gets it (``worker.environment``). In ``Site.environment`` it would also replace an image's."""
+_LIBRARIES = ("libnccl", "librccl", "libfabric")
+_RECORD = "fabric.json"
+
+
+def list_passed_settings(site: Site) -> list[str]:
+    """Return the names of this shell's settings that jobs get without being named by the site."""
+    return [name for name, obstacle in _find_settings(site).items() if not obstacle]
+
+
+def _find_settings(site: Site) -> dict[str, str]:
+    """Return the settings on which the site is silent, each with the reason to leave it out, if any."""
+    found = {}
+    for name in sorted(variables().keys() - {*site.variables, *site.secrets, *site.environment}):
+        value = user_variable(name)
+        fix = f"to pass it on, add {name} to `environment` in the site's file"
+        if name == "LD_PRELOAD" and any(library in value for library in _LIBRARIES):
+            found[name] = f"it would act on every program of every job; {fix}"
+        elif not value or not _SETTING.fullmatch(name):
+            continue
+        elif secrets.secret_values({name: value}) or secrets.credentials_in(name, value):
+            found[name] = f"it looks like a secret; if it is one, name its file under `secrets`, else {fix}"
+        elif name in _NOT_FOR_ALL_NODES:
+            found[name] = f"it names one host; {fix}"
+        else:
+            found[name] = ""
+    return found
+
+
+def _list_nccl_jobs(recipe: Recipe) -> list[Job]:
+    """Return the jobs whose GPUs may communicate."""
+    return [
+        job
+        for job in recipe.jobs
+        if job.resources.gpus > 1 or (job.layout == "gang" and job.resources.mean_gpus)
+    ]
+
+
+def warn_of_left_out(recipe: Recipe, site: Site, *, is_queued: bool) -> None:
+    """Name the settings of this shell that the GPU jobs of a recipe will not get."""
+    for job in _list_nccl_jobs(recipe):
+        place = site.for_job(job.resources)
+        if is_queued:  # the steps of an allocation inherit all variables
+            _warn_of_unexported(place)
+        is_decided = _LIBRARY_PATH in (*site.environment, *site.variables)
+        if place.container and variable(_LIBRARY_PATH) and not is_decided:
+            warn_once(
+                f"the libraries in {_LIBRARY_PATH} of your shell are left out of the containers. If NCCL's "
+                "network plugin is not in the image, add its folders to container.mounts, and set "
+                f"{_LIBRARY_PATH} under `variables` in the site's file"
+            )
+
+
+def _warn_of_unexported(site: Site) -> None:
+    for name, obstacle in _find_settings(site).items():
+        if obstacle and "export" not in site.flags:
+            warn_once(f"{name} of your shell is left out of the jobs: {obstacle}")
+    export = str(site.flags.get("export") or "ALL")
+    exported = {word.partition("=")[0] for word in export.split(",")}
+    dropped = [name for name in site.environment if _SETTING.fullmatch(name) and name not in exported]
+    if dropped and "ALL" not in exported:
+        warn_once(f"the site's flag `export` leaves {', '.join(dropped)} out of the jobs; add them to it")
+
+
+def _describe_shell() -> list[str]:
+    """Return the names of this shell's settings, and the folders in which it finds the network's libraries."""
+    names = [name for name in list_passed_settings(Site(name="")) if not name.startswith(_LOGGING_PREFIXES)]
+    return names + [
+        f"{folder} in {_LIBRARY_PATH}"
+        for folder in dict.fromkeys(variable(_LIBRARY_PATH).split(":"))
+        if folder and any(glob.glob(f"{library}*.so*", root_dir=folder) for library in _LIBRARIES)
+    ]
+
+
+def record_settings(recipe: Recipe, run_url: str) -> None:
+    """Store which settings this shell has, for ``warn_of_lost``."""
+    # A driver that is a job also has those of the site's setup, which no shell needs.
+    if variable("SLURM_JOB_ID") or not _list_nccl_jobs(recipe):
+        return
+    url = storage.join(run_url, _RECORD)
+    settings = _describe_shell()
+    if settings or storage.exists(url):
+        storage.write_atomic(url, storage.dump_json({"settings": settings}))
+
+
+def warn_of_lost(run_url: str, site: Site) -> None:
+    """Name the settings that the run's last command had, and that neither this shell nor the site has."""
+    url = storage.join(run_url, _RECORD)
+    if not storage.exists(url):
+        return
+    present = {*_describe_shell(), *site.variables}
+    if lost := [each for each in storage.read_json(url)["settings"] if each not in present]:
+        warn_once(
+            f"the run had network settings that this shell lacks, so new jobs start without them: "
+            f"{', '.join(lost)}. If they are needed, cancel the run, load their module and resume; in `setup` "
+            "of the site's file it is loaded for every job"
+        )

@@ -1,0 +1,1 @@
+../../../slurm/example_slingshot.yaml
