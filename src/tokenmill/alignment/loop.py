@@ -23,6 +23,7 @@ from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import Role, adopt_checkpoint, merged_weights, owned, write_weights
 from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.logged_steps import write_diverged_steps
+from tokenmill.executors.graph import DIAGNOSTIC_OPTIONS
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.models.layers.named import layer_code
@@ -214,7 +215,8 @@ class _Saver:
         task = self._task = session.task
         self._held = [item for updater in method.updaters for item in updater.held()]
         model = method.updaters[0].model
-        learned = {key: value for key, value in plain(config).items() if key not in WATCH_FIELDS}
+        ignored = (*WATCH_FIELDS, *DIAGNOSTIC_OPTIONS)
+        learned = {key: value for key, value in plain(config).items() if key not in ignored}
         identity = RunIdentity(
             model=model.state.model, config=learned, tokenizer_sha256=session.tokenizer.sha256
         )

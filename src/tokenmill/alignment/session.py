@@ -142,7 +142,7 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
     """
     mesh, device = options.parallel.mesh(task.world_size), choose_task_device(options.device, task)
     dtype = choose_dtype(options.dtype, device)
-    task.log.info("%s", describe(device, dtype))
+    task.log.info("%s", describe(device, dtype, plain=options.plain))
     chosen: dict[str, Any] = {"dtype": dtype_name(dtype)}
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     with (

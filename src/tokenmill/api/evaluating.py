@@ -56,6 +56,7 @@ class EvaluateKeywords(DriverKeywords, total=False):
     shards: int
     tokenizer: PathLike
     device: str
+    plain: bool
     run_dir: PathLike
     allow_modules: str | Sequence[str]
 

@@ -102,6 +102,9 @@ class EvaluationRunOptions:
     device: Annotated[
         str, _option("--device", "cpu or cuda; by default cuda if this machine or the site has GPUs.", "NAME")
     ] = ""
+    plain: Annotated[
+        bool, typer.Option("--plain", help="Plain mode: only stock operators of torch, and no CUDA graphs.")
+    ] = False
     run_dir: Annotated[str, _option("--run-dir", "Folder of the run. Default: runs/MODEL-SUITE.", "DIR")] = ""
     allow_modules: Annotated[
         list[str] | None,
@@ -140,6 +143,8 @@ def score_models(
     section = benchmarks.section()
     run_dir = options.run_dir or default_run_dir(places, section)
     section |= _device(options.device, placement)
+    if options.plain:
+        section["engine"]["plain"] = True
     located = {
         name: _locate(place, options.tokenizer, is_dry_run=options.dry_run) for name, place in places.items()
     }

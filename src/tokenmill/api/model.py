@@ -43,6 +43,7 @@ class LoadKeywords(TypedDict, total=False):
     compile: bool
     no_cuda_graphs: bool
     no_triton: bool
+    plain: bool
     cache_tokens: int
     cache_dtype: str
     threads: int

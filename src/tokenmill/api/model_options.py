@@ -50,6 +50,9 @@ class ModelLoadOptions:
     no_triton: Annotated[
         bool, typer.Option("--no-triton", help="Use torch's operations in place of Triton's kernels.")
     ] = False
+    plain: Annotated[
+        bool, typer.Option("--plain", help="Plain mode: only stock operators of torch, and no CUDA graphs.")
+    ] = False
     cache_tokens: Annotated[
         int,
         typer.Option(
@@ -106,11 +109,12 @@ class ModelLoadOptions:
         config = self._engine_config()
         if not output.quiet:
             on_ranks = f", tp {self.tp}" if self.tp > 1 else ""
-            print(describe(torch.device(config.device), DTYPES[config.dtype]) + on_ranks, file=sys.stderr)
+            device = describe(torch.device(config.device), DTYPES[config.dtype], plain=config.plain)
+            print(device + on_ranks, file=sys.stderr)
         with contextlib.ExitStack() as stack:
             ranks = stack.enter_context(open_ranks(functools.partial(self._load_rank, place), config))
             print_origin(find_origin(place, ranks.model.url), output)
-            if self.compile:
+            if self.compile and not config.plain:
                 print("starting torch.compile; the first start takes longest", file=sys.stderr)
             with compile_notice():
                 batcher = stack.enter_context(ranks.batcher(max_rows=min(max_rows, MAX_ROWS)))
@@ -118,6 +122,7 @@ class ModelLoadOptions:
 
     def _engine_config(self) -> EngineConfig:
         from tokenmill.inference.engine import resolve_engine
+        from tokenmill.kernels.checking.fast_paths import in_plain_mode
 
         config = EngineConfig(
             device=self.device or "auto",
@@ -127,6 +132,7 @@ class ModelLoadOptions:
             compile=self.compile,
             cuda_graphs=not self.no_cuda_graphs,
             triton=not self.no_triton,
+            plain=self.plain or in_plain_mode(),  # ranks that this process starts must do as it does
             cache_tokens=self.cache_tokens,
             cache_dtype=self.cache_dtype,
             tp=self.tp,

@@ -27,6 +27,7 @@ from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.planning.estimate import checker, continues, estimator
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.inference.engine import Engine, check_engine
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import fill_buffers
 from tokenmill.models.transformer import Transformer
@@ -127,7 +128,9 @@ class EvaluationHook:
 
     def __init__(self, config: InTrainingConfig, task: Task) -> None:
         self.every_steps = config.every_steps
-        engine = replace(config.evaluation.engine, dtype=config.trainer.dtype, triton=True)
+        # These options of an engine would hold for the whole process, and so for the training too.
+        engine = replace(config.evaluation.engine, dtype=config.trainer.dtype, triton=True, plain=False)
+        self._off = tuple(FAST_PATHS) if config.evaluation.engine.plain else ()
         self._config = replace(config.evaluation, engine=engine)
         self._trainer, self._task = config.trainer, task
         check_engine(self._config.engine)
@@ -151,8 +154,9 @@ class EvaluationHook:
         if step in self._done_steps:
             self._done_steps.remove(step)  # a rollback after a loss spike repeats it with other weights
             return {} if self._task.rank else self._read_scores(step)
-        backend = self._make_backend(step, model)
-        records = self._evaluate(backend)
+        with turned_off(self._off):
+            backend = self._make_backend(step, model)
+            records = self._evaluate(backend)
         if self._task.rank:
             return {}
         self._results.keep(step, make_header(self._config, backend, self._manager), records)

@@ -20,6 +20,9 @@ from tokenmill.object_store.names import RECORD_JSON, RUN_JSON
 
 __all__ = ["Node", "lay_out", "refuse_foreign", "source_of", "write_run"]
 
+DIAGNOSTIC_OPTIONS = ("plain", "check_first_step")
+"""Options that are no part of an alignment job's identity. It resumes only from the checkpoints in its own
+folder, whereas a pretraining also finds those of its other folders."""
 _FORMAT = 1
 _RUN_STORES = ("s3", "s3a", "gs", "gcs", "memory")
 _OWN = ("driver.json", "drivers", "jobs", "torchrun")
@@ -133,9 +136,10 @@ def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
             absolute URL of a recipe input.
     """
     ranks = job.resources.tasks if job.layout == "gang" else 0  # a gang's size changes rounding
+    options = _identifying_options(job.entry, job.config)
     value = {
         "entry": moved.first_name(job.entry),
-        "config": {key: _as_first_released(value) for key, value in job.config.items()},
+        "config": {key: _as_first_released(value) for key, value in options.items()},
         "inputs": dict(input_identities),
         "layout": job.layout,
         "ranks": ranks,
@@ -144,10 +148,18 @@ def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
     return hashlib.sha256(storage.dump_json(value)).hexdigest()
 
 
+def _identifying_options(entry: str, config: Mapping[str, object]) -> dict[str, object]:
+    ignored = DIAGNOSTIC_OPTIONS if entry.startswith("tokenmill.alignment.") else ()
+    return {key: value for key, value in config.items() if key not in ignored}
+
+
 def _as_first_released(value: object) -> object:
     """A config's value; if it is the definition of another job, with the first name of that job's entry."""
     if isinstance(value, Mapping) and isinstance(entry := value.get("entry"), str):
-        return {**value, "entry": moved.first_name(entry)}
+        definition = {**value, "entry": moved.first_name(entry)}
+        if isinstance(config := value.get("config"), Mapping):
+            definition["config"] = _identifying_options(entry, config)
+        return definition
     return value
 
 

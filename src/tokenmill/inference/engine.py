@@ -36,6 +36,7 @@ from tokenmill.inference.requests import (
 )
 from tokenmill.inference.stage import Stage, TargetScores, load_stage
 from tokenmill.inference.uploads import upload
+from tokenmill.kernels.checking.fast_paths import set_plain
 from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.kernels.jit import set_triton
 from tokenmill.kernels.packed_products import KINDS
@@ -423,7 +424,7 @@ def _is_available(name: str) -> bool:
 def resolve_engine(config: EngineConfig, local_rank: int | None = None) -> EngineConfig:
     """Replace ``auto`` in the options by a device and a dtype; a GPU becomes the current one.
 
-    ``triton: false`` takes effect here, before any weight is loaded.
+    ``plain`` and ``triton: false`` take effect here, before any weight is loaded.
 
     Args:
         config: engine options.
@@ -433,6 +434,8 @@ def resolve_engine(config: EngineConfig, local_rank: int | None = None) -> Engin
         ConfigError: an option is invalid.
     """
     check_engine(config)
+    if config.plain:
+        set_plain(plain=True)
     if not config.triton:
         set_triton(is_on=False)
     if config.device == "auto" or config.device.startswith("cuda"):
@@ -456,10 +459,13 @@ def resolve_engine(config: EngineConfig, local_rank: int | None = None) -> Engin
 def task_engine(config: EngineConfig, task: Task) -> EngineConfig:
     """Call ``resolve_engine`` for a task's local rank, and log device and dtype."""
     set_triton(is_on=config.triton)  # an earlier job of this process may have turned it off
+    set_plain(plain=config.plain)
     if config.device == "auto" or config.device.startswith("cuda"):
         choose_task_device(config.device, task)
     config = resolve_engine(config, task.local_rank)
-    task.log.info("%s", devices.describe(torch.device(config.device), DTYPES[config.dtype]))
+    task.log.info(
+        "%s", devices.describe(torch.device(config.device), DTYPES[config.dtype], plain=config.plain)
+    )
     return config
 
 

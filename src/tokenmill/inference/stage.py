@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.inference.generation.kv_cache import StaticCache
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.models.attention import ForwardContext
 from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
@@ -121,6 +122,8 @@ class Stage:
         while len(self._sent) > self._pp.size:  # at most one in flight per stage
             self._sent.pop(0)[1].wait()
         self._sent.append((states_bsh, start_send(states_bsh, self._pp, to=self._pp.rank + 1)))
+        if not is_on("overlap"):
+            self._sent.pop()[1].wait()
 
     def logits(self, states_rh: Tensor) -> Tensor:
         """Logits [R, V] of the whole vocabulary, in at least float32, on every rank of the last stage."""

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_triton
 
 __all__ = ["causal_convolution", "causal_convolution_reference"]
@@ -37,7 +38,8 @@ def causal_convolution(
     Returns:
         [B, S, C].
     """
-    run = causal_convolution_triton if use_triton(x, weight) else causal_convolution_reference
+    is_fused = use_triton(x, weight) and is_on("convolution")
+    run = causal_convolution_triton if is_fused else causal_convolution_reference
     return run(x, weight, bias, before, positions)
 
 

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from tokenmill.kernels.checking.fast_paths import is_off, is_on
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_triton
 from tokenmill.kernels.matmuls.wide import add_matmul
 
@@ -31,6 +32,7 @@ _CHUNK_VALUES = 1 << 22  # scores held at a time: 16 MiB in float32
 _CACHED_VALUES = 1 << 20  # of a small output layer on a CPU, whose scores should stay in the cache
 _MIN_CACHED_TOKENS = 128  # fewer would make the matmuls slow
 _GPU_CHUNK_VALUES = 1 << 29  # 1 GiB in bfloat16: products of some thousand tokens
+_UNFUSED_CHUNK_VALUES = 1 << 27  # torch's operations add two copies in float32
 _MIN_PROBABILITY = 1e-30  # a smaller one may have lost its digits
 _BLOCK = 2048  # logits that a kernel loads at once
 
@@ -114,6 +116,15 @@ def cross_entropy(
     )
 
 
+def _chunk_values(hidden: Tensor, weight: Tensor, rows: VocabularyRows | None) -> int:
+    if not hidden.is_cuda:
+        return _CHUNK_VALUES if rows else _cpu_chunk_values(len(weight))
+    # Ranks that share the vocabulary must make equal chunks, even if one of them lacks Triton.
+    if rows or (use_triton(hidden) and not is_off("cross_entropy")):
+        return _GPU_CHUNK_VALUES
+    return _UNFUSED_CHUNK_VALUES
+
+
 def _cpu_chunk_values(vocab_size: int) -> int:
     cached = _CACHED_VALUES * torch.get_num_threads() if not torch.compiler.is_compiling() else _CHUNK_VALUES
     return min(_CHUNK_VALUES, max(cached, _MIN_CACHED_TOKENS * vocab_size))
@@ -137,10 +148,7 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         grad_hidden = torch.empty_like(hidden) if wanted else None
         grad_weight = weight.new_zeros(weight.shape, dtype=exact) if ctx.needs_input_grad[1] else None
         # the whole vocabulary counts, so that ranks with fewer rows make as many chunks
-        values = (
-            _GPU_CHUNK_VALUES if hidden.is_cuda else _CHUNK_VALUES if rows else _cpu_chunk_values(len(weight))
-        )
-        chunk = max(1, values // (rows.vocab_size if rows else weight.shape[0]))
+        chunk = max(1, _chunk_values(hidden, weight, rows) // (rows.vocab_size if rows else weight.shape[0]))
         for start in range(0, hidden.shape[0], chunk):
             part = slice(start, start + chunk)
             scores, slopes = functional.linear(hidden[part], weight), None
@@ -186,9 +194,10 @@ def _scale_weight_gradient(ctx: Any, gradient: Tensor, scale: Tensor) -> Tensor 
 def _chunk(
     scores: Tensor, labels: Tensor, z_loss: float, rows: VocabularyRows | None
 ) -> tuple[Tensor, Tensor]:
-    if use_triton(scores):
+    if use_triton(scores) and is_on("cross_entropy"):
         return chunk_triton(scores, labels, z_loss, rows)
-    if scores.is_cpu and rows is None and not z_loss and not torch.compiler.is_compiling():
+    is_eager_cpu = scores.is_cpu and not torch.compiler.is_compiling()
+    if is_eager_cpu and rows is None and not z_loss and is_on("cpu_kernels"):
         return _chunk_by_softmax(scores, labels)
     return chunk_reference(scores, labels, z_loss, rows)
 

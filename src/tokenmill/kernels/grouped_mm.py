@@ -6,6 +6,7 @@ version in the same dtype, outputs and gradients.
 """
 
 import functools
+import itertools
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -13,6 +14,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from tokenmill.kernels.checking.fast_paths import is_off, is_on
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, tuned, use_triton
 from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
@@ -29,9 +31,10 @@ _ZERO_BLOCK = 2048
 
 def grouped_mm_reference(inputs: Tensor, weight: Tensor, ends: Tensor) -> Tensor:
     """A product per expert in a loop; arguments as in ``grouped_mm``, any floating dtype."""
-    bounds = [0, *ends.tolist()]
-    runs = zip(bounds[:-1], bounds[1:], weight, strict=True)
-    return torch.cat([functional.linear(inputs[start:end], matrix) for start, end, matrix in runs])
+    bounds = [0, *ends.tolist()[:-1], len(inputs)]
+    # The gradient of a slice would be as large as all inputs, for each expert.
+    runs = torch.split(inputs, [end - start for start, end in itertools.pairwise(bounds)])
+    return torch.cat([functional.linear(rows, matrix) for rows, matrix in zip(runs, weight, strict=True)])
 
 
 def grouped_mm_torch(inputs: Tensor, weight: Tensor, ends: Tensor) -> Tensor:
@@ -64,9 +67,9 @@ def grouped_mm(inputs: Tensor, weight: Tensor, ends: Tensor) -> Tensor:
     if inputs.dtype != weight.dtype or inputs.shape[0] == 0 or inputs.dtype == torch.float64:
         return grouped_mm_reference(inputs, weight, ends)
     suits_torch = _torch_holds(inputs, weight) and not _prefers_triton(inputs, weight)
-    if suits_torch and (not inputs.is_cuda or passes(_CHECK, inputs.device)):
+    if suits_torch and is_on("torch_grouped_mm") and (not inputs.is_cuda or passes(_CHECK, inputs.device)):
         return grouped_mm_torch(inputs, weight, ends)
-    if use_triton(inputs, weight):
+    if use_triton(inputs, weight) and is_on("grouped_mm"):
         return grouped_mm_triton(inputs, weight, ends)
     return grouped_mm_reference(inputs, weight, ends)
 
@@ -100,7 +103,9 @@ def _torch_holds(inputs: Tensor, weight: Tensor) -> bool:
 
 def _prefers_triton(inputs: Tensor, weight: Tensor) -> bool:
     """Except on sm_90 and sm_100 torch reads ``ends`` on the host, which a CUDA graph of decoding cannot."""
-    is_inference = use_triton(inputs, weight) and torch.is_inference_mode_enabled()
+    is_inference = (
+        use_triton(inputs, weight) and torch.is_inference_mode_enabled() and not is_off("grouped_mm")
+    )
     if torch.version.hip:  # AMD numbers its GPUs from 9 too
         return is_inference
     return is_inference and torch.cuda.get_device_capability(inputs.device)[0] not in (9, 10)

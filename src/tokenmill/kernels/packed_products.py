@@ -20,6 +20,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill.errors import MissingExtraError
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.jit import divide_up, use_triton
 from tokenmill.kernels.packed_triton import matmul_kernel, matmul_tiles, unpack_kernel, vector_kernel
 
@@ -125,7 +126,7 @@ def unpacked(
     """Rows of a weight, [rows, K], computed in float32 and rounded to ``dtype``; one launch with Triton."""
     values, scales, lows = (part[first:end] for part in (packed.values, packed.scales, packed.lows))
     rows = PackedWeight(packed.kind, values, scales, lows, packed.num_columns)
-    if use_triton(rows.scales) and dtype != torch.float64:
+    if use_triton(rows.scales) and dtype != torch.float64 and is_on("quantized_matmul"):
         return unpacked_triton(rows, dtype)
     num_rows, step = len(rows.values), _part_rows(rows.values, rows.num_columns)
     if num_rows <= step:
@@ -166,7 +167,7 @@ def product(inputs: Tensor, packed: PackedWeight) -> Tensor:
     if torch.compiler.is_compiling():
         found: Tensor = _product_in_graph(inputs, packed.kind, packed.values, packed.scales, packed.lows)
         return found
-    if use_triton(inputs):
+    if use_triton(inputs) and is_on("quantized_matmul"):
         return product_triton(inputs, packed)
     rows = inputs.reshape(-1, packed.num_columns)
     outputs = rows.new_empty(rows.shape[0], num_rows)

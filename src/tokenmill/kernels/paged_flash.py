@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from tokenmill.kernels.attention import ScoreOptions, soft_capped
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.flash import _tanh
 from tokenmill.kernels.jit import Value, constexpr, divide_up, jit, power_of_two, tl, use_triton
 
@@ -107,7 +108,8 @@ def paged_attention(
     Returns:
         [T, N, D].
     """
-    attend = paged_attention_triton if use_triton(query, *memory) else paged_attention_reference
+    is_fused = use_triton(query, *memory) and is_on("paged_attention")
+    attend = paged_attention_triton if is_fused else paged_attention_reference
     return attend(query, memory, table, window, options)
 
 

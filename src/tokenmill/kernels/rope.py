@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
 from tokenmill.kernels.jit import (
     Value,
@@ -106,7 +107,7 @@ def apply_rope(inputs: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
     Returns:
         [B, H, S, D].
     """
-    if use_triton(inputs, cos, sin):
+    if use_triton(inputs, cos, sin) and is_on("rope"):
         return apply_rope_triton(inputs, cos, sin)
     return apply_rope_reference(inputs, cos, sin)
 

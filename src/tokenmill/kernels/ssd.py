@@ -23,6 +23,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill.kernels import SSD_CHUNK
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, use_triton
 from tokenmill.kernels.libraries.checks import LibraryCheck
 from tokenmill.kernels.libraries.fla_library import (
@@ -161,7 +162,7 @@ def ssd(
         return y, final
     if use_triton(x) and use_fla(_build_check(*x.shape[2:], b.shape[3]), x, b, c):
         return ssd_fla(x, dt, a, b, c, initial_state, resets)
-    if use_triton(x, b, c) and x.dtype == b.dtype == c.dtype:
+    if use_triton(x, b, c) and x.dtype == b.dtype == c.dtype and is_on("ssd"):
         y, final = apply(_Scan, x, dt, a, b, c, _first_state(x, b, initial_state), resets)
         return y, final
     return ssd_chunked(x, dt, a, b, c, initial_state, resets)
@@ -192,7 +193,7 @@ def _build_check(num_heads: int, head_dim: int, state_size: int) -> LibraryCheck
 
 def add_skip(y: Tensor, x: Tensor, d: Tensor) -> Tensor:
     """Return y + d x for the scan's outputs and inputs [B, S, N, P], and d [N], which may be wider."""
-    if not use_triton(y, x):
+    if not use_triton(y, x) or not is_on("ssd"):
         return y + (d[:, None] * x).to(y.dtype)
     result: Tensor = apply(_Skip, y, x, d[:, None])
     return result

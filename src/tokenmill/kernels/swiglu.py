@@ -12,6 +12,7 @@ from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
 from tokenmill.internals import has_internal
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_manual_backward, use_triton
 
@@ -49,7 +50,7 @@ def swiglu(gate: Tensor, up: Tensor) -> Tensor:
     Returns:
         [..., F].
     """
-    if use_triton(gate, up) and gate.dtype == up.dtype:
+    if use_triton(gate, up) and gate.dtype == up.dtype and is_on("swiglu"):
         return swiglu_triton(gate, up)
     if kernels := numba_kernels(gate, up):
         kernels.swiglu(rows_of(gate), rows_of(up))
@@ -61,7 +62,7 @@ def swiglu(gate: Tensor, up: Tensor) -> Tensor:
 
 def scaled_swiglu(gate: Tensor, up: Tensor, factors: Tensor) -> Tensor:
     """Return ``swiglu`` of [R, F], with each row multiplied by one of ``factors`` [R, 1]."""
-    if use_triton(gate, up, factors) and gate.dtype == up.dtype:
+    if use_triton(gate, up, factors) and gate.dtype == up.dtype and is_on("swiglu"):
         return scaled_swiglu_triton(gate, up, factors)
     return swiglu(gate, up) * factors.to(up.dtype)
 

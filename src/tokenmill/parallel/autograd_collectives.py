@@ -25,6 +25,7 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import ConfigError
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.parallel.collectives import (
     Group,
     PendingCollective,
@@ -248,7 +249,7 @@ def _sum(inputs: Tensor, group: Group) -> Tensor:
 def _is_batched(inputs: Tensor, dim: int) -> bool:
     """Return whether each sequence gets a collective of its own, which saves two transposed copies."""
     is_eager_gpu = not torch.compiler.is_compiling() and takes_gpu_paths(inputs.device)
-    return is_eager_gpu and dim == 1 and 1 < len(inputs) <= _MAX_BATCHED
+    return is_eager_gpu and dim == 1 and 1 < len(inputs) <= _MAX_BATCHED and is_on("batched_collectives")
 
 
 def _gather(inputs: Tensor, group: Group, dim: int) -> Tensor:

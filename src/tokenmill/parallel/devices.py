@@ -123,11 +123,12 @@ def dtype_name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
 
 
-def describe(device: torch.device, dtype: torch.dtype) -> str:
+def describe(device: torch.device, dtype: torch.dtype, *, plain: bool = False) -> str:
     """Device and dtype for a log, with the model of a GPU.
 
     >>> describe(torch.device("cpu"), torch.float32)
     'device cpu, dtype float32'
     """
     model = f" ({torch.cuda.get_device_name(device)})" if device.type == "cuda" else ""
-    return f"device {device}{model}, dtype {dtype_name(dtype)}"
+    mode = ", plain mode" if plain else ""
+    return f"device {device}{model}, dtype {dtype_name(dtype)}{mode}"

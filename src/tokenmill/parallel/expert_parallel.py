@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.parallel.autograd_collectives import RowSwap
 from tokenmill.parallel.collectives import Group, all_to_all
 from tokenmill.parallel.devices import takes_gpu_paths
@@ -159,7 +160,8 @@ def route(
     other arguments are as in ``Exchange``.
     """
     # Ranks may have different numbers of tokens, so those must not decide.
-    overlaps = group.size > 1 and torch.is_grad_enabled() and takes_gpu_paths(tokens.device)
+    can_overlap = group.size > 1 and torch.is_grad_enabled() and takes_gpu_paths(tokens.device)
+    overlaps = can_overlap and is_on("overlap")
     halves = [len(tokens) - len(tokens) // 2, len(tokens) // 2]
     token_parts, gate_parts, expert_parts = (
         torch.split(each, halves) if overlaps else (each,) for each in (tokens, gates, experts)

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 from tokenmill.internals import has_internal
+from tokenmill.kernels.checking.fast_paths import is_on
 
 __all__ = [
     "GradientSink",
@@ -63,9 +64,9 @@ class GradientSink:
 
 
 def sink_of(weight: Tensor) -> GradientSink | None:
-    """Return the sink of a weight, if its bucket has given it one."""
+    """Return the sink of a weight, if its bucket has given it one and this fast path is on."""
     sink: GradientSink | None = getattr(weight, _SINK, None)
-    return sink
+    return sink if sink is not None and is_on("fused_accumulation") else None
 
 
 def remove_sink(weight: Tensor) -> None:

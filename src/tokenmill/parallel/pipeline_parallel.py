@@ -25,6 +25,7 @@ from torch import Tensor
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from tokenmill.errors import GangError, TrainingError
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.parallel.collectives import Group, PendingCollective, World, start_receive, start_send
 from tokenmill.parallel.parts import Chunk, Shape
 from tokenmill.parallel.schedule import (
@@ -204,6 +205,8 @@ class _Run:
     def do(self, step: Step, receives: Sequence[StageMessage]) -> None:
         for message in receives:
             self._posted[message] = self._pipeline.post(message, self._schedule.tag(message))
+        if self._pipeline.group.size > 1 and not is_on("overlap"):
+            self._finish_transfers()
         incoming = self._schedule.incoming(self._rank, step)
         received = None if incoming is None else self._receive(incoming)
         result = self._forward(step, received) if step.kind == FORWARD else self._backward(step, received)
@@ -271,6 +274,13 @@ class _Run:
         """Release activations whose gradient is back, which proves that they arrived."""
         if message in self._sent:
             self._sent.pop(message)[1].wait()
+
+    def _finish_transfers(self) -> None:
+        """Wait for all sends and receives, which ``receives_before`` makes safe at the start of a step."""
+        for message in list(self._posted):
+            self._local_messages[message] = self._receive(message)
+        for message in list(self._sent):
+            self._finish_send(message)
 
     def _release_sent(self) -> None:
         for message in [key for key, (_, pending) in self._sent.items() if pending.is_done]:

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.parallel.collectives import Group, PendingCollective, World, alone, start_all_gather
 from tokenmill.parallel.data_parallel import bucket_slots, fills_bucket
 from tokenmill.parallel.layout import Layout, Placement
@@ -113,7 +114,8 @@ class _ResidentBucket:
         self._arriving: tuple[Tensor, PendingCollective] | None = None
         self._is_whole = True
         # A matrix that fills the bucket is gathered where it is used.
-        self._is_direct = all(fills_bucket(each, group) for each in parameters.values())
+        self._is_one_matrix = all(fills_bucket(each, group) for each in parameters.values())
+        self._is_direct = False
 
     def rows(self, name: str) -> Tensor:
         slot = self.slots[name]
@@ -122,6 +124,7 @@ class _ResidentBucket:
     def start(self) -> None:
         if self._is_whole or self._arriving is not None:
             return
+        self._is_direct = self._is_one_matrix and is_on("direct_gather")
         if self._is_direct:
             buffer = self._target(*self.slots)
         else:

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.parallel.autograd_collectives import copy_in, gather_seq, scatter_seq, start_leaving, sum_out
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.layout import Layout, Placement
@@ -143,8 +144,7 @@ def columns(
     Returns:
         [..., rows here] of each.
     """
-    is_plain = all(type(layer) is ColumnLinear and layer.bias is None for layer in layers)
-    if torch.compiler.is_compiling() or not is_plain or len({layer.matmuls for layer in layers}) > 1:
+    if not _can_fuse(layers):
         inputs = inputs if entering is None else enter(inputs, entering)
         return tuple(layer(inputs) for layer in layers)
     entering = entering if entering and entering.tp.size > 1 else None
@@ -152,6 +152,13 @@ def columns(
     matmuls = (layers[0].matmuls if torch.is_grad_enabled() else None) or OwnMatmuls()
     results: tuple[Tensor, ...] = _Columns.apply(inputs, entering, matmuls, *weights)  # type: ignore[no-untyped-call]  # torch's
     return results
+
+
+def _can_fuse(layers: Sequence[ColumnLinear]) -> bool:
+    are_matrices = all(type(layer) is ColumnLinear and layer.bias is None for layer in layers)
+    if torch.compiler.is_compiling() or not are_matrices or len({layer.matmuls for layer in layers}) > 1:
+        return False
+    return not torch.is_grad_enabled() or is_on("fused_accumulation")
 
 
 class _Columns(torch.autograd.Function):

@@ -19,6 +19,7 @@ from tokenmill.kernels.attention import (
 )
 from tokenmill.kernels.attention_masks import PackedSequences, document_spans, packed_sequences
 from tokenmill.kernels.attention_merge import merge_attention
+from tokenmill.kernels.checking.fast_paths import is_off, is_on
 from tokenmill.kernels.jit import use_triton
 from tokenmill.kernels.matmuls.wide import passes_wide_check
 from tokenmill.models.attention import Attend, ForwardContext, WithinDocuments
@@ -138,7 +139,7 @@ class ParallelModel:
         fill_buffers(model, self.device)
         if seed is not None:
             _initialise(model, seed)
-        if self._parallel.compile:
+        if self._parallel.compile and not is_off("compile"):
             self._compile(model)
         return model
 
@@ -172,7 +173,8 @@ class ParallelModel:
             else GradientBuckets(parameters, places, self.layout, shard=weights is not None, tied=tied)
         )
         # Buckets and messages stay as they are, so each rank may decide this alone.
-        if self.dtype.itemsize < torch.float32.itemsize and not passes_wide_check(self.device):
+        is_short = self.dtype.itemsize < torch.float32.itemsize
+        if is_short and (is_off("fused_accumulation") or not passes_wide_check(self.device)):
             for parameter in parameters.values():
                 remove_sink(parameter)
         return buckets
@@ -215,7 +217,7 @@ class ParallelModel:
         calls ``finish_update`` first.
         """
         for buckets, weights in zip(self.buckets, self._resident, strict=True):
-            if overlap and weights is not None:
+            if overlap and weights is not None and is_on("overlap"):
                 weights.invalidate()
             else:
                 buckets.gather()
@@ -242,11 +244,13 @@ class ParallelModel:
             passes: the forward pass of each chunk, which calls it with the ``through`` of ``options``.
         """
         chunks = zip(passes, self.chunks, self._weights(), self.buckets, strict=True)
-        self._pipeline.run(
-            schedule,
-            [self._by_units(*each) for each in chunks],
-            before_last_backward=lambda chunk: self.buckets[chunk].start_last_microbatch(),
-        )
+        skips_graphs = self._parallel.compile and not is_on("compile")
+        with torch.compiler.set_stance("force_eager") if skips_graphs else contextlib.nullcontext():
+            self._pipeline.run(
+                schedule,
+                [self._by_units(*each) for each in chunks],
+                before_last_backward=lambda chunk: self.buckets[chunk].start_last_microbatch(),
+            )
 
     def _by_units(
         self, run: ForwardPass, chunk: Transformer, weights: ShardedWeights | None, buckets: GradientBuckets
@@ -387,7 +391,7 @@ class ParallelModel:
             backward=soft_capped_backward(soft_cap),
             sinks=sinks,
             sinks_gradient=sinks_gradient,
-            merge=merge_attention if use_triton(query) else None,
+            merge=merge_attention if use_triton(query) and is_on("attention_merge") else None,
         )
         return ring_attention(query, key, value, group, kernels, order=order, spans=spans)
 

@@ -66,6 +66,8 @@ class Setup:
     nf4: bool
     parallel: ParallelConfig
     microbatch_tokens: int
+    is_plain: bool = False
+    """As in ``TrainingLayout``."""
     offload: bool = False
     cache_tokens: int = 0
     """Limit of the KV cache."""
@@ -158,6 +160,7 @@ def layout_of(setup: Setup, sizes: TransformerConfig, num_examples: int) -> Trai
         dtype=setup.dtype,
         is_gpu=setup.is_gpu,
         is_fused=setup.is_fused,
+        is_plain=setup.is_plain,
         optimizer=setup.optimizer,
     )
 

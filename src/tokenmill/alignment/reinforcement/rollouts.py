@@ -301,7 +301,7 @@ def run(config: RolloutsConfig, task: Task) -> None:
 def _open_engine(training: OnPolicyConfig, task: Task, tokenizer: Tokenizer | None) -> Iterator[_LoadPolicy]:
     device = choose_task_device(training.device, task)
     dtype = choose_dtype(training.dtype, device)
-    task.log.info("%s", describe(device, dtype))
+    task.log.info("%s", describe(device, dtype, plain=training.plain))
     options = EngineConfig(device=str(device), dtype=dtype_name(dtype))
     num_parts = training.rollouts.num_parts
 
@@ -323,6 +323,8 @@ def _open_vllm(
         numbers = range(*divide(len(request.prompts), training.rollouts.num_parts, part))
         return sample_with_vllm(server, source, request, numbers, tokenizer)
 
+    if training.plain:  # the nearest that vLLM has: neither torch.compile nor CUDA graphs
+        config = replace(config, arguments=f"{config.arguments} --enforce-eager")
     with VllmServer(config, task, seq_len) as server:
         yield lambda source: functools.partial(answer, source)
 

@@ -13,6 +13,7 @@ from tokenmill.inference.generation.cpu_decoder import CpuDecoder, cpu_decoder
 from tokenmill.inference.generation.paged_cache import PagedPass, PagedSpan, PageMemory
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.gpu.decoder import GpuDecoder
+from tokenmill.kernels.checking.fast_paths import is_on
 
 __all__ = ["PagedModel", "SequenceInput", "SequenceOutput", "uses_gpu"]
 
@@ -70,9 +71,9 @@ class PagedModel:
         self._gpu = GpuDecoder(engine, self._memory) if uses_gpu(engine) else None
         self._compiled: CompiledDecoder | None = None
         self._cpu: CpuDecoder | None = None
-        if self._gpu is None and engine.config.compile:
+        if self._gpu is None and engine.config.compile and is_on("compile"):
             self._compiled = CompiledDecoder(engine.model, self._memory)
-        elif self._gpu is None:
+        elif self._gpu is None and is_on("cpu_kernels"):
             self._cpu = cpu_decoder(engine.model, self._memory, num_pages * PAGE_SIZE)
         self._sources: list[int] = []
         self._targets: list[int] = []

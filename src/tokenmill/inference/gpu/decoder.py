@@ -19,6 +19,7 @@ from tokenmill.inference.gpu.attention import GpuPass, PassIndices, is_decode
 from tokenmill.inference.gpu.cache import allocate_cache
 from tokenmill.inference.gpu.graphs import MAX_GRAPH_TOKENS, Graphs, bucket
 from tokenmill.inference.uploads import upload_array
+from tokenmill.kernels.checking.fast_paths import is_off, is_on, off_now
 from tokenmill.kernels.jit import use_triton
 from tokenmill.models.rope import RopeTables, all_tables
 
@@ -44,6 +45,7 @@ class GpuDecoder:
         self._padding = PagedSpan(pages=[memory.num_slots // PAGE_SIZE - 1], start=0, end=1)
         like_h = torch.empty(self._config.hidden_size, dtype=self._stage.dtype, device=self._stage.device)
         self._graphs = Graphs(like_h) if _can_capture(engine) and use_triton(like_h) else None
+        self._captured_without = off_now()
         self._make_rope(min(engine.seq_len, memory.num_slots))
         allocate_cache(engine, memory)
 
@@ -60,7 +62,7 @@ class GpuDecoder:
         """
         spans = _decodes_first(parts, text_lens)
         order = np.array([at for span in spans for at in range(span.first, span.first + span.part.length)])
-        graphs = self._graphs if len(ids) <= MAX_GRAPH_TOKENS and is_decode(spans[-1].part) else None
+        graphs = self._find_graphs() if len(ids) <= MAX_GRAPH_TOKENS and is_decode(spans[-1].part) else None
         size = len(ids) if graphs is None else bucket(len(ids))
         tokens_4t = np.zeros((4, size), np.int64)
         tokens_4t[:3, : len(ids)] = np.asarray(ids)[order], *self._positions(spans)
@@ -75,6 +77,17 @@ class GpuDecoder:
             indices, size, max(len(wanted), 1), upload_array(inputs, self._stage.device)
         )
         return states_rh[: len(wanted)] if self._stage.model.chunk.has_head else None
+
+    def _find_graphs(self) -> Graphs | None:
+        """Return the graphs for the fast paths that are on now, if these allow any."""
+        # The replacements of these two kernels depend on values on the host.
+        needs_host = is_off("paged_attention") or (self._config.experts is not None and is_off("grouped_mm"))
+        if self._graphs is None or needs_host or not is_on("cuda_graphs"):
+            return None
+        if self._captured_without != off_now():
+            self._captured_without = off_now()
+            self._graphs.clear()
+        return self._graphs
 
     def _positions(self, spans: Sequence[_Span]) -> tuple[list[int], list[int]]:
         """Position of each token, and its row in the RoPE tables."""

@@ -14,7 +14,7 @@ send other messages. The switches belong to the process, because backward passes
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
-from typing import Literal
+from typing import Literal, get_args
 
 import torch
 
@@ -23,7 +23,7 @@ __all__: list[str] = []
 FastPath = Literal[
     "norm", "rope", "swiglu", "cross_entropy", "attention", "attention_merge", "paged_attention",
     "grouped_mm", "convolution", "ssd", "quantized_matmul", "fp8_cast", "fla", "flash_library",
-    "torch_grouped_mm", "wide_matmul", "adamw", "fused_loss", "fused_accumulation", "batched_collectives",
+    "torch_grouped_mm", "wide_matmul", "adamw", "fused_accumulation", "direct_gather", "batched_collectives",
     "overlap", "cuda_graphs", "compile", "cpu_kernels",
 ]  # fmt: skip
 
@@ -53,8 +53,8 @@ FAST_PATHS: Mapping[FastPath, str] = MappingProxyType(
         "torch_grouped_mm": "torch's grouped matmul",
         "wide_matmul": "torch's matmul into float32",
         "adamw": "fused AdamW",
-        "fused_loss": "the fused output layer and loss",
         "fused_accumulation": "gradient accumulation inside matmuls",
+        "direct_gather": "the gathering of weights in place",
         "batched_collectives": "the coalescing of collectives",
         "overlap": "the overlap of communication and computation",
         "cuda_graphs": "the replay of CUDA graphs",
@@ -64,9 +64,9 @@ FAST_PATHS: Mapping[FastPath, str] = MappingProxyType(
 )
 """Every fast path, and what messages call it."""
 
-_Reason = Literal["job", "block", "triton"]
+_Reason = Literal["job", "block", "plain", "triton"]
 # The reasons are kept apart, so that the end of one does not turn on what another has turned off.
-_off: dict[_Reason, frozenset[FastPath]] = {"job": frozenset(), "block": frozenset(), "triton": frozenset()}
+_off: dict[_Reason, frozenset[FastPath]] = dict.fromkeys(get_args(_Reason), frozenset())
 # With an entry for each path, torch.compile guards only the switches that a graph has read.
 _is_on = dict.fromkeys(FAST_PATHS, True)
 _recordings: list[set[FastPath]] = []
@@ -89,7 +89,7 @@ def is_off(name: FastPath) -> bool:
 
 def off_now() -> frozenset[FastPath]:
     """Return the fast paths that are off, for whatever reason."""
-    return _off["job"] | _off["block"] | _off["triton"]
+    return _off["job"] | _off["block"] | _off["plain"] | _off["triton"]
 
 
 def turn_off(names: Iterable[FastPath]) -> None:
@@ -107,11 +107,21 @@ def turned_off(names: Iterable[FastPath]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def job_scope(*, plain: bool = False, triton: bool = True) -> Iterator[None]:
-    """Apply a job's options within a block. Its end also undoes ``turn_off`` and ``allow_triton``."""
-    with _restoring("job"), _restoring("triton"):
-        turn_off(FAST_PATHS if plain else ())
+    """Apply a job's options within a block. Its end also undoes ``turn_off``."""
+    with _restoring("job"), _restoring("plain"), _restoring("triton"):
+        set_plain(plain=plain)
         allow_triton(is_allowed=triton)
         yield
+
+
+def set_plain(*, plain: bool) -> None:
+    """Set the option ``plain`` of this process; what ``turn_off`` has turned off stays off."""
+    _set("plain", frozenset(FAST_PATHS if plain else ()))
+
+
+def in_plain_mode() -> bool:
+    """Return whether every fast path is off."""
+    return not any(_is_on.values())
 
 
 def allow_triton(*, is_allowed: bool) -> bool:

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import MissingExtraError
+from tokenmill.kernels.checking.fast_paths import is_on
 
 __all__ = ["numba_kernels", "rows_of"]
 
@@ -25,7 +26,7 @@ def numba_kernels(*tensors: Tensor) -> Any:
         return None
     if not all(t.is_cpu and t.dtype == torch.float32 and t.is_contiguous() for t in tensors):
         return None
-    return _numba_kernels()
+    return _numba_kernels() if is_on("cpu_kernels") else None
 
 
 @functools.cache

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import MissingExtraError
+from tokenmill.kernels.checking.fast_paths import is_off
 from tokenmill.kernels.cpu.panels import PANEL_ROWS, BlockFormat, PanelWeight, QuantisedRows, interleave
 from tokenmill.kernels.packed_products import BLOCK, NF4, PackedWeight
 
@@ -33,8 +34,8 @@ _THREAD_PRODUCTS = 1 << 20
 
 
 def has_panel_kernels() -> bool:
-    """Whether Numba, whose LLVM compiles the kernels, is installed."""
-    return _code() is not None
+    """Whether Numba, whose LLVM compiles the kernels, is installed, and they are not turned off."""
+    return not is_off("cpu_kernels") and _code() is not None
 
 
 def as_panels(packed: PackedWeight) -> PanelWeight:

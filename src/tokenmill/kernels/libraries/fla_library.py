@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from tokenmill.installer import extra_hint
+from tokenmill.kernels.checking.fast_paths import is_off, is_on
 from tokenmill.kernels.jit import triton_obstacle, use_triton
 from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
@@ -66,11 +67,11 @@ def use_fla(check: LibraryCheck, values: Tensor, *others: Tensor) -> bool:
     batch, length, num_heads = values.shape[:3]
     if length < _MIN_LENGTH or batch * num_heads > _MAX_GRID or not use_triton(values, *others):
         return False
-    if any(each.dtype != torch.bfloat16 for each in (values, *others)) or not _load():
+    if any(each.dtype != torch.bfloat16 for each in (values, *others)) or is_off("fla") or not _load():
         return False
     if torch.is_inference_mode_enabled():  # most of the compilation is for the backward pass
         check = replace(check, name=f"{check.name}, forward", has_gradients=False)
-    return passes(check, values.device)
+    return passes(check, values.device) and is_on("fla")
 
 
 @functools.cache

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn import attention, functional
 
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
 __all__ = ["flash_checks"]
@@ -42,6 +43,9 @@ def choose_flash(query: Tensor) -> bool:
         return passes(_build_check(None, query.shape[-1], query.dtype), query.device)
     versions = _find_versions(query.device)
     if not versions or torch.cuda.is_current_stream_capturing():
+        return True
+    if not is_on("flash_library"):
+        _activate(None)
         return True
     if torch.is_inference_mode_enabled() and not attention.current_flash_attention_impl():
         return True  # a server's first request would wait for the compilation of backward passes

@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill.internals import has_internal
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.jit import Value, constexpr, divide_up, jit, tl, use_triton
 from tokenmill.kernels.libraries.checks import LibraryCheck
 
@@ -76,7 +77,9 @@ def _quantize_kernel(
 
 
 def _quantize(matrix: Tensor, dtype: torch.dtype) -> Quantized:
-    return quantize_triton(matrix, dtype) if use_triton(matrix) else quantize_reference(matrix, dtype)
+    if use_triton(matrix) and is_on("fp8_cast"):
+        return quantize_triton(matrix, dtype)
+    return quantize_reference(matrix, dtype)
 
 
 def _multiply(left: Quantized, right: Quantized, dtype: torch.dtype) -> Tensor:

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.jit import apply
 from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
@@ -18,9 +19,10 @@ __all__ = ["add_matmul", "passes_wide_check", "wide_checks", "wide_linear"]
 
 def add_matmul(total: Tensor, left: Tensor, right: Tensor) -> None:
     """Add ``left @ right`` to a matrix whose dtype may be wider."""
-    if total.dtype == left.dtype:
+    is_fused = is_on("fused_accumulation")
+    if is_fused and total.dtype == left.dtype:
         torch.addmm(total, left, right, out=total)
-    elif passes_wide_check(left.device):
+    elif is_fused and passes_wide_check(left.device):
         torch.addmm(total, left, right, out_dtype=total.dtype, out=total)
     else:
         total += left @ right
@@ -29,7 +31,8 @@ def add_matmul(total: Tensor, left: Tensor, right: Tensor) -> None:
 def wide_linear(inputs: Tensor, weight: Tensor) -> Tensor:
     """Return inputs Wᵀ in at least float32, from [..., K] and [N, K]."""
     exact = torch.promote_types(inputs.dtype, torch.float32)
-    if inputs.dtype == exact or inputs.dtype != weight.dtype or not passes_wide_check(inputs.device):
+    is_short = inputs.dtype == weight.dtype != exact
+    if not (is_short and is_on("wide_matmul") and passes_wide_check(inputs.device)):
         return functional.linear(inputs.to(exact), weight.to(exact))
     outputs: Tensor = apply(_WideLinear, inputs.flatten(0, -2), weight)
     return outputs.view(*inputs.shape[:-1], len(weight))

@@ -111,6 +111,7 @@ class HeadBytes:
 
 # The sizes of the chunks in kernels/cross_entropy.py, which imports torch.
 _MAX_GPU_LOGITS = 1 << 29
+_MAX_UNFUSED_LOGITS = 1 << 27
 _MAX_CPU_LOGITS = 1 << 22
 
 
@@ -135,6 +136,8 @@ def head_bytes(config: TransformerConfig, load: LocalMicrobatch, *, is_direct: b
         )
     local_weights = -(-config.vocab_size // load.mesh.tp) * config.hidden_size
     max_logits = _MAX_CPU_LOGITS if load.is_cpu else _MAX_GPU_LOGITS
+    if load.is_gpu and not load.is_fused and load.mesh.tp == 1:
+        max_logits = _MAX_UNFUSED_LOGITS
     chunk = min(load.tokens, max(1, max_logits // config.vocab_size)) * -(-config.vocab_size // load.mesh.tp)
     if load.is_fused:  # the kernel overwrites the logits with their gradient
         chunk_bytes = chunk * short

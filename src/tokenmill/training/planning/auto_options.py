@@ -38,8 +38,8 @@ def resolve_auto(config: TrainerConfig, task: Task, world: World, identity: RunI
     continued = _continued_dtype(config, task, identity) if is_open else ""
     own = continued if continued in DTYPES else dtype_name(choose_dtype(config.dtype, world.device))
     config = replace(config, dtype=gather_objects(own, world.everyone)[0])
-    task.log.info("%s", describe(world.device, DTYPES[config.dtype]))
-    gpus = gather_gpu_limits(task, world, wants_triton=config.triton)
+    task.log.info("%s", describe(world.device, DTYPES[config.dtype], plain=config.plain))
+    gpus = gather_gpu_limits(task, world, wants_triton=config.triton and not config.plain)
     if gpus is None:
         return config
     model = build(TransformerConfig, identity.model, "model")

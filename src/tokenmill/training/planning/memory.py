@@ -64,6 +64,8 @@ class TrainingLayout:
     """Whether each rank has a GPU."""
     is_fused: bool = True
     """Whether Triton's kernels may run, which save fewer activations. They need a GPU, and no float64."""
+    is_plain: bool = False
+    """Plain mode: no fused kernels, no gradients that matmuls accumulate, and no overlap."""
     optimizer: OptimizerEntry | str = "adamw"
     """Its entry in the table of optimizers, or its kind."""
     loss_copies: LossCopies = NO_COPIES
@@ -75,7 +77,7 @@ class TrainingLayout:
     @property
     def has_gpu_savings(self) -> bool:
         """True if the estimate counts on fused gradients, overlapped messages and the faster attention."""
-        return self.is_gpu and not self.is_budgeted
+        return self.is_gpu and not self.is_budgeted and not self.is_plain
 
     @functools.cached_property
     def mesh(self) -> Mesh:
@@ -90,6 +92,7 @@ class TrainingLayout:
     @functools.cached_property
     def load(self) -> LocalMicrobatch:
         """A microbatch as one rank sees it."""
+        has_kernels = self.is_fused and self.is_gpu and not self.is_plain
         return LocalMicrobatch(
             mesh=self.mesh,
             batch=self.microbatch_size,
@@ -97,7 +100,7 @@ class TrainingLayout:
             dtype=self.dtype,
             sequence_parallel=self.parallel.sequence_parallel,
             context_order=self.parallel.context_order,
-            is_fused=self.is_fused and self.is_gpu and dtype_name(self.dtype) != "float64",
+            is_fused=has_kernels and dtype_name(self.dtype) != "float64",
             is_gpu=self.is_gpu,
         )
 

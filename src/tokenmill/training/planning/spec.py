@@ -45,6 +45,8 @@ class TrainingSpec:
     """Steps that are done in the checkpoint whose state the training continues."""
     triton: bool = True
     """As ``TrainerConfig.triton``."""
+    plain: bool = False
+    """As ``TrainerConfig.plain``."""
     optimizer: OptimizerEntry | str = "adamw"
     """Its entry in the table of optimizers, or its kind."""
     loss_copies: LossCopies = NO_COPIES
@@ -62,6 +64,7 @@ class TrainingSpec:
             dtype=self.dtype,
             is_gpu=is_gpu,
             is_fused=self.triton,
+            is_plain=self.plain,
             optimizer=self.optimizer,
             loss_copies=self.loss_copies,
         )
@@ -174,5 +177,6 @@ def build_spec(config: TrainingConfig, model: TransformerConfig, *, is_gpu: bool
     )
     if isinstance(config, TrainerConfig):  # a custom trainer's config need not have these fields
         copies = measure_losses(config.losses, model, cp=config.parallel.cp)
-        return replace(spec, triton=config.triton, optimizer=entry_of(config.optimizer), loss_copies=copies)
+        spec = replace(spec, triton=config.triton, plain=config.plain)
+        return replace(spec, optimizer=entry_of(config.optimizer), loss_copies=copies)
     return spec

@@ -184,6 +184,10 @@ class _CostModel:
             bandwidth = min(bandwidth, self.hardware.network_bandwidth / remote)
         return num_bytes / bandwidth + messages * self.hardware.latency_seconds if bandwidth else 0.0
 
+    def hiding(self, seconds: float) -> float:
+        """Return the seconds of messages that so many seconds of computing hide."""
+        return 0.0 if self.layout.is_plain else seconds
+
     def block(self, layer: int, recompute: Recompute) -> dict[str, float]:
         """Return the forward and backward seconds of one microbatch through a block, by category."""
         matmul_flops, attention_flops, moved_bytes = _work(self.layout, layer)
@@ -206,7 +210,7 @@ class _CostModel:
             "products, attention": max(passes, launched),
             "tp": tp,
             "ep": self.send("ep", traffic["ep"] * (1.5 * again + (_EXPOSED_EP if overlaps else 1)), 4),
-            "cp": max(0.0, ring - 3.5 * attention),
+            "cp": max(0.0, ring - self.hiding(3.5 * attention)),
         }
 
     def chunk(self, chunk: Chunk) -> dict[str, float]:
@@ -239,7 +243,12 @@ class _CostModel:
         first = replace(chunk, end_layer=chunk.first_layer, has_head=False)
         share = 1 / (1 + _BACKWARD_RATIO)
         hidden = min(forward, share * computing) + min(backward, (1 - share) * computing)
-        return forward + backward - hidden + self.send("dp", sum(_unit_traffic(self.layout, first)), 2)
+        return (
+            forward
+            + backward
+            - self.hiding(hidden)
+            + self.send("dp", sum(_unit_traffic(self.layout, first)), 2)
+        )
 
     def stages(self) -> list[dict[str, float]]:
         """Return the result of ``chunk`` for every pipeline stage, in model order."""
@@ -291,7 +300,7 @@ def speed_of(division: TrainingLayout, hardware: Hardware, *, simulated: bool = 
         slowest = max(sum(seconds[rank :: parallel.pp]) for rank in range(parallel.pp))
         passes = count * slowest / (1 - formula)
         bubble = formula
-    after = _after_passes(cost, min(seconds))
+    after = _after_passes(cost, cost.hiding(min(seconds)))
     step = passes + sum(after.values())
     slow = max(range(parallel.pp), key=lambda rank: sum(seconds[rank :: parallel.pp]))
     parts: dict[str, float] = {}
