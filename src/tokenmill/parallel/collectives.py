@@ -23,6 +23,7 @@ from torch import Tensor, distributed
 from tokenmill import system
 from tokenmill.errors import GangError
 from tokenmill.internals import has_internal
+from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.messages import decode_message, encode_message
 from tokenmill.parallel.own_time import OwnTime
@@ -384,11 +385,11 @@ def start_all_gather(
         parts = torch.split(output, list(sizes))
         parts[group.rank].copy_(tensor)
         works = [
-            _begin("gather", group, functools.partial(_broadcast_async, part, group, source)).work
+            _launch("gather", group, functools.partial(_broadcast_async, part, group, source)).work
             for source, part in enumerate(parts)
             if part.numel()
         ]
-        return PendingCollective(work=_Works(works), where=_where("gather", group), own_time=group.own_time)
+        return _begin("gather", group, lambda: _Works(works))
     return _begin("gather", group, lambda: _ALL_GATHER(output, tensor, group=group.handle, async_op=True))
 
 
@@ -484,7 +485,7 @@ def start_send(tensor: Tensor, group: Group, *, to: int, tag: int = 0) -> Pendin
     ``tag`` distinguishes the messages between two ranks. NCCL ignores it, so there they must be sent and
     received in the same order.
     """
-    return _begin(
+    return _launch(
         f"send {tag} to {group.ranks[to]}",
         group,
         lambda: distributed.isend(tensor, group.ranks[to], group=group.handle, tag=tag),
@@ -493,7 +494,7 @@ def start_send(tensor: Tensor, group: Group, *, to: int, tag: int = 0) -> Pendin
 
 def start_receive(tensor: Tensor, group: Group, *, source: int, tag: int = 0) -> PendingCollective:
     """Start to receive a tensor in place from one rank; arguments as in ``start_send``."""
-    return _begin(
+    return _launch(
         f"receive {tag} from {group.ranks[source]}",
         group,
         lambda: distributed.irecv(tensor, group.ranks[source], group=group.handle, tag=tag),
@@ -584,7 +585,19 @@ def _where(kind: str, group: Group) -> str:
 
 
 def _begin(kind: str, group: Group, call: Callable[[], Any]) -> PendingCollective:
-    """Start a collective; all tensor communication passes through here. A no-op for a group of one."""
+    """Start a collective; without the fast path ``overlap``, also wait for it."""
+    pending = _launch(kind, group, call)
+    if pending.work is None or is_on("overlap"):
+        return pending
+    pending.wait()
+    return PendingCollective(work=None, where=pending.where)
+
+
+def _launch(kind: str, group: Group, call: Callable[[], Any]) -> PendingCollective:
+    """Start an operation; all tensor communication passes through here. A no-op for a group of one.
+
+    Sends and receives begin here: only their caller knows when waiting for them cannot deadlock.
+    """
     where = _where(kind, group)
     if group.size == 1:
         return PendingCollective(work=None, where=where)

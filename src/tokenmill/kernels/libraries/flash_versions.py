@@ -44,12 +44,9 @@ def choose_flash(query: Tensor) -> bool:
     versions = _find_versions(query.device)
     if not versions or torch.cuda.is_current_stream_capturing():
         return True
-    if not is_on("flash_library"):
-        _activate(None)
-        return True
     if torch.is_inference_mode_enabled() and not attention.current_flash_attention_impl():
         return True  # a server's first request would wait for the compilation of backward passes
-    for version in versions:
+    for version in versions if is_on("flash_library") else ():
         if version not in _failed and passes(
             _build_check(version, query.shape[-1], query.dtype), query.device
         ):
