@@ -24,9 +24,13 @@ def dtypes(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="module")
 def interpreted(dtypes: str) -> dict[str, object]:
+    return interpret(PROGRAM, "--dtypes", dtypes)
+
+
+def interpret(program: Path, *arguments: str) -> dict[str, object]:
     """Case -> rows, from Triton's interpreter, which only a fresh process can choose."""
     env = {**os.environ, "TRITON_INTERPRET": "1", "OMP_NUM_THREADS": "1"}
-    command = [sys.executable, str(PROGRAM), "--dtypes", dtypes]
+    command = [sys.executable, str(program), *arguments]
     done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
@@ -34,17 +38,26 @@ def interpreted(dtypes: str) -> dict[str, object]:
     return found
 
 
-def check(case: str, rows: object, dtypes: set[str]) -> None:
+def check(rows: object, dtypes: set[str]) -> None:
     assert isinstance(rows, list), rows
     assert rows
-    assert {row[3] for row in rows} >= ({"float32"} if case == "adamw" else dtypes - {"bfloat16"})
+    assert {row[3] for row in rows} >= dtypes - {"bfloat16"}
     assert not too_large([tuple(row) for row in rows])
 
 
 @NEEDS_TRITON
 @pytest.mark.parametrize("case", CASES)
 def test_interpreted(case: str, interpreted: dict[str, object], dtypes: str) -> None:
-    check(case, interpreted[case], set(dtypes.split(",")))
+    check(interpreted[case], set(dtypes.split(",")))
+
+
+@NEEDS_TRITON
+@pytest.mark.slow
+def test_every_configuration_of_the_autotuner() -> None:
+    found = interpret(PROGRAM.with_name("tuner_cases.py"))
+    assert found["declared"]
+    assert found["launched"] == found["declared"]
+    check(found["rows"], {"float32", "float16"})
 
 
 @pytest.mark.gpu
@@ -52,7 +65,7 @@ def test_interpreted(case: str, interpreted: dict[str, object], dtypes: str) -> 
 @NEEDS_TRITON
 @pytest.mark.parametrize("case", CASES)
 def test_on_a_gpu(case: str) -> None:
-    check(case, run("cuda", [case])[case], set(DTYPES))
+    check(run("cuda", [case])[case], set(DTYPES))
 
 
 def test_an_error_over_twice_torchs_is_found() -> None:
