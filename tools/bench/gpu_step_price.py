@@ -87,7 +87,8 @@ def kernel_seconds(op: Mapping[str, Any]) -> tuple[str, float]:
         rate = ATTENTION_FLOPS[op["kind"]] * op["keys"] / (op["keys"] + 300)
         computing = op["flops"] / rate / (SMALL_HEAD_SHARE if op["head"] <= 64 else 1)
     waiting = op.get("turns", 0) * TURN_SECONDS
-    return category, max(computing, moving, waiting) + KERNEL_SECONDS * op["launches"]
+    second_kernel = kernel_seconds(op["then"])[1] if "then" in op else 0.0
+    return category, max(computing, moving, waiting) + second_kernel + KERNEL_SECONDS * op["launches"]
 
 
 def _matmul_seconds(op: Mapping[str, Any]) -> float:

@@ -12,6 +12,7 @@ from unittest import mock
 
 import torch
 from bench.gpu_step_fla import fla_work
+from bench.gpu_step_price import NUM_MULTIPROCESSORS
 from null_cuda import device
 from torch import Tensor, distributed
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -85,6 +86,28 @@ def _attention_work(name: str, args: Sequence[Any]) -> Work:
     return {"kind": kind, "flops": flops, "head": query.shape[-1], "keys": num_keys}
 
 
+def _norm_work(name: str, args: Sequence[Any], outputs: list[Tensor]) -> Work:
+    """Return the work of torch's RMSNorm, after aten/src/ATen/native/cuda/layer_norm_kernel.cu."""
+    work: Work = {"kind": "dense", "bytes": _count_bytes(_tensors(*args) + outputs)}
+    if name.endswith("backward") and args[-1][1]:
+        # A second kernel reads inputs and gradients again for the weight's gradient. A block has 32 columns,
+        # and loops over all rows, 256 at a time; only very many narrow rows are divided among blocks.
+        width = args[0].shape[-1]
+        num_rows = args[0].numel() // width
+        is_divided = num_rows > 65_536 and width // 32 < NUM_MULTIPROCESSORS // 2
+        turns = 1 if is_divided else num_rows / 256
+        work["then"] = {"kind": "dense", "bytes": _count_bytes(args[:2]), "turns": turns, "launches": 0}
+    return work
+
+
+def _adamw_work(_name: str, args: Sequence[Any], _outputs: list[Tensor]) -> Work:
+    """Return the work of a step that clips, in which torch writes gradients too (fused_adam_utils.cuh)."""
+    return {"kind": "dense", "bytes": 2 * _count_bytes(_tensors(*args[:4]))}
+
+
+_FUSED = {"_fused_rms_norm": _norm_work, "_fused_rms_norm_backward": _norm_work, "_fused_adamw_": _adamw_work}
+
+
 def _torch_work(name: str, args: Sequence[Any], outputs: list[Tensor]) -> Work:
     if name in ("index", "index_select", "gather", "embedding"):  # vectorized since pytorch#151490
         return {"kind": "dense", "bytes": 2 * _count_bytes(outputs)}
@@ -110,7 +133,7 @@ def _triton_work(module: str, name: str, named: Mapping[str, Any], grid: Any) ->
     distinct = {each.data_ptr(): each for each in _tensors(*named.values())}
     work: Work = {"kind": "scattered" if module == "ssd" else "dense"}
     work["bytes"] = _count_bytes(distinct.values())
-    if module == "adamw":
+    if module == "adamw":  # of earlier releases
         work["bytes"] = grid[0] * named["BLOCK"] * 28
     if name == "_gradient_kernel":
         work["bytes"] *= 2
@@ -142,7 +165,8 @@ class _Recorder(TorchDispatchMode):
         before = device._COUNTERS[0]
         result = func(*args, **kwargs)
         launches = device._COUNTERS[0] - before
-        work = _torch_work(name, args, _tensors(kwargs.get("out", result))) if launches else {"kind": "view"}
+        find_work = _FUSED.get(name, _torch_work)
+        work = find_work(name, args, _tensors(kwargs.get("out", result))) if launches else {"kind": "view"}
         _emit(name, work | {"launches": launches})
         return result
 

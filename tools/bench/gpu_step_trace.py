@@ -19,6 +19,7 @@ from tokenmill import recipes, values
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.updater import Updater
 from tokenmill.api.estimates import estimate_jobs
+from tokenmill.kernels import flash
 from tokenmill.models.presets import preset
 from tokenmill.parallel import collectives, expert_parallel
 from tokenmill.training.learner import build_learner
@@ -108,9 +109,27 @@ def _trace_sft(overrides: Sequence[str]) -> None:
         list(cases_alignment.run_steps(recipe, sizes, "sft", num_steps=3))
 
 
+def _use_stock(name: str) -> None:
+    """Let the step do the work that a kernel of torch would do in place of ours."""
+    if name == "RMSNorm":
+        mock.patch("tokenmill.kernels.norm.MIN_TORCH_WIDTH", 0).start()
+        return
+
+    # FlexAttention has the same nine matmuls as our kernels, and is taken to be as fast. But its backward
+    # pass is reached through autograd, so a ring that has passed its keys on must repeat the forward pass.
+    def backward(grad: Tensor, inputs: Any, result: Any, spans: Any, *, dtype: Any, **options: Any) -> Any:
+        query, key, value = inputs
+        flash.flash_forward(query, key, value, spans, **options)
+        return flash.flash_backward(grad, inputs, result, spans, dtype=dtype, **options)
+
+    mock.patch("tokenmill.kernels.attention.flash_backward", backward).start()
+
+
 def main(recipe: str, overrides: Sequence[str]) -> None:
     """Write the trace into the file that ``NULL_GPU_TRACE`` names."""
     mock.patch("tokenmill.parallel.gpu_check.check_matmul").start()
+    if stock := os.environ.get("NULL_GPU_STOCK"):
+        _use_stock(stock)
     if hasattr(expert_parallel.Exchange, "_exchange_counts"):
         mock.patch.object(expert_parallel.Exchange, "_exchange_counts", _earlier_exchange_counts).start()
     else:
