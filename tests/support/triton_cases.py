@@ -31,7 +31,6 @@ from torch.nn import functional
 from tokenmill import kernels
 from tokenmill.inference.generation.paged_cache import PagedSpan
 from tokenmill.inference.gpu.attention import PassIndices
-from tokenmill.kernels.adamw import AdamWConstants, Tensors, Update, update_reference, update_triton
 from tokenmill.kernels.attention import (
     ScoreOptions,
     Spans,
@@ -47,12 +46,7 @@ from tokenmill.kernels.cross_entropy import IGNORED, VocabularyRows, chunk_refer
 from tokenmill.kernels.flash import flash_backward, flash_forward
 from tokenmill.kernels.grouped_mm import _zero_idle_kernel, grouped_mm_reference, grouped_mm_triton
 from tokenmill.kernels.matmuls.fp8 import E4M3, E5M2, Quantized, quantize_reference, quantize_triton
-from tokenmill.kernels.norm import (
-    add_rms_norm_reference,
-    add_rms_norm_triton,
-    rms_norm_reference,
-    rms_norm_triton,
-)
+from tokenmill.kernels.norm import rms_norm_reference, rms_norm_triton
 from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpacked_reference, unpacked_triton
 from tokenmill.kernels.paged_flash import paged_attention_reference, paged_attention_triton
 from tokenmill.kernels.rope import apply_rope_reference, apply_rope_triton, rope_tables
@@ -151,16 +145,6 @@ def norm(compare: Comparison) -> None:
                 lambda x, w: rms_norm_triton(x, w, 1e-3),
                 lambda x, w: rms_norm_reference(x, w, 1e-3),
             )
-
-
-def add_norm(compare: Comparison) -> None:
-    """The norm behind a residual sum."""
-    compare.gradients(
-        "residual",
-        [compare.draw(2, 5, 48), compare.draw(2, 5, 48), compare.draw(48)],
-        lambda x, r, w: add_rms_norm_triton(x, r, w, 1e-3),
-        lambda x, r, w: add_rms_norm_reference(x, r, w, 1e-3),
-    )
 
 
 def rope(compare: Comparison) -> None:
@@ -385,28 +369,6 @@ def idle_experts(compare: Comparison) -> None:
     )
 
 
-def adamw(compare: Comparison) -> None:
-    """Three steps over tensors of several blocks, of one number and of none."""
-    sizes = [5000, 1, 0, 2048]
-    drawn = [compare.draw(sum(sizes)) for _ in range(4)]
-
-    def over(update: Update) -> Function:
-        def run(masters: Tensor, *gradients: Tensor) -> tuple[Tensor, ...]:
-            flat = [masters.clone(), torch.zeros_like(masters), torch.zeros_like(masters)]
-            for step, gradient in enumerate(gradients, 1):
-                parts = [list(torch.split(part, sizes)) for part in (*flat, gradient.clone())]
-                biases = {"mean_bias": 1 - 0.9**step, "square_bias": 1 - 0.95**step}
-                update(Tensors(**dict(zip(names, parts, strict=True))), AdamWConstants(**constants, **biases))
-            return tuple(flat)
-
-        return run
-
-    names = ("masters", "means", "squares", "gradients")
-    constants = {"beta1": 0.9, "beta2": 0.95, "eps": 1e-8, "decay": 0.01, "learning_rate": 0.1, "scale": 0.5}
-    compare.dtypes = (torch.float32,)
-    compare.values("", drawn, over(update_triton), over(update_reference))
-
-
 def whole_model(compare: Comparison) -> None:
     """A decoder with all its kernels: none leaves a wrong gradient to the next."""
     compare.without_bfloat16()
@@ -418,7 +380,9 @@ def whole_model(compare: Comparison) -> None:
         with contextlib.ExitStack() as stack:
             for name in ("_CHUNK_VALUES", "_GPU_CHUNK_VALUES"):  # so small that there are several chunks
                 stack.enter_context(mock.patch.object(kernels.cross_entropy, name, 3000))
-            for module in (kernels.norm, kernels.rope, kernels.swiglu, kernels.cross_entropy):
+            normalise = rms_norm_triton if fused else rms_norm_reference
+            stack.enter_context(mock.patch("tokenmill.models.norms.rms_norm", normalise))
+            for module in (kernels.rope, kernels.swiglu, kernels.cross_entropy):
                 stack.enter_context(mock.patch.object(module, "use_triton", return_value=fused))
             hidden = model(ids[:, :-1].to(device), attend=attend)
             loss = model.loss(hidden, ids[:, 1:].to(device)) / ids.numel()
@@ -492,7 +456,6 @@ def paged(compare: Comparison) -> None:
 
 CASES: dict[str, Callable[[Comparison], None]] = {
     "norm": norm,
-    "add_norm": add_norm,
     "rope": rope,
     "swiglu": swiglu,
     "merge": merge,
@@ -504,7 +467,6 @@ CASES: dict[str, Callable[[Comparison], None]] = {
     "ssd": ssd,
     "convolution": convolution,
     "idle_experts": idle_experts,
-    "adamw": adamw,
     "attention_causal": attention_causal,
     "attention_documents": attention_documents,
     "attention_parts": attention_parts,

@@ -6,15 +6,14 @@ from typing import Any
 
 import torch
 from lib.program import Row, new_row
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from tokenmill.kernels.adamw import AdamWConstants, Tensors, update_triton
 from tokenmill.kernels.attention import attention_triton, document_spans
 from tokenmill.kernels.cross_entropy import cross_entropy_fused
 from tokenmill.kernels.grouped_mm import grouped_mm_torch, grouped_mm_triton
-from tokenmill.kernels.norm import add_rms_norm_reference, add_rms_norm_triton
+from tokenmill.kernels.norm import rms_norm_triton
 from tokenmill.kernels.rope import apply_rope_reference, apply_rope_triton, rope_tables
 from tokenmill.kernels.ssd import ssd_chunked, ssd_triton
 from tokenmill.kernels.swiglu import swiglu_reference, swiglu_triton
@@ -157,14 +156,13 @@ def documents(quick: bool) -> list[Row]:
 
 
 def norm(quick: bool) -> list[Row]:
-    """The residual sum and the norm behind it."""
-    inputs = [draw(BATCH * SEQ_LEN, HIDDEN), draw(BATCH * SEQ_LEN, HIDDEN), draw(HIDDEN)]
-    compiled = torch.compile(lambda x, r, w: add_rms_norm_reference(x, r, w, 1e-5))
+    """Rows that are too narrow for torch's kernel."""
+    width = 768
     return rows_of(
-        "residual and norm",
-        lambda x, r, w: add_rms_norm_triton(x, r, w, 1e-5),
-        {"compiled": compiled},
-        inputs,
+        "norm of narrow rows",
+        lambda x, w: rms_norm_triton(x, w, 1e-5),
+        {"fused": lambda x, w: functional.rms_norm(x, (width,), w, 1e-5)},
+        [draw(BATCH * SEQ_LEN, width), draw(width)],
         quick,
     )
 
@@ -222,26 +220,6 @@ def _peak_gigabytes(function: Function) -> float:
     return round((torch.cuda.max_memory_allocated() - before) / 1e9, 3)
 
 
-def adamw(quick: bool) -> list[Row]:
-    """Half of the model's matrices, in float32."""
-    shapes = [(FFN, HIDDEN)] * 24 + [(HIDDEN, HIDDEN)] * 24 + [(HIDDEN,)] * 17
-    groups = [[draw(*shape, dtype=torch.float32) for shape in shapes] for _ in range(2)]
-    zeros = [[torch.zeros_like(value) for value in groups[0]] for _ in range(2)]
-    tensors = Tensors(masters=groups[0], gradients=groups[1], means=zeros[0], squares=zeros[1])
-    constants = AdamWConstants(
-        beta1=0.9, beta2=0.95, eps=1e-8, decay=1e-4, learning_rate=1e-4, scale=1.0, mean_bias=0.1,
-        square_bias=0.05,
-    )  # fmt: skip
-    parameters = [nn.Parameter(value.clone()) for value in groups[0]]
-    for parameter, gradient in zip(parameters, groups[1], strict=True):
-        parameter.grad = gradient
-    theirs = torch.optim.AdamW(parameters, lr=1e-4, betas=(0.9, 0.95), fused=True)
-    row = compare("AdamW", lambda: update_triton(tensors, constants), {"fused": theirs.step}, quick)
-    numbers = sum(value.numel() for value in groups[0])
-    row["terabytes_per_second"] = round(28 * numbers / row["value"] / 1e9, 3)
-    return [row]
-
-
 def grouped_mm(quick: bool) -> list[Row]:
     """Eight experts, uneven."""
     num_tokens = BATCH * SEQ_LEN
@@ -278,7 +256,6 @@ WORKS: dict[str, Callable[[bool], list[Row]]] = {
     "rope": rope,
     "swiglu": swiglu,
     "cross_entropy": cross_entropy,
-    "adamw": adamw,
     "grouped_mm": grouped_mm,
     "ssd": ssd,
 }

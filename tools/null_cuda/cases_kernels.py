@@ -23,7 +23,6 @@ from triton.runtime.jit import JITFunction
 from tokenmill.inference.generation.paged_cache import PagedSpan
 from tokenmill.inference.gpu.attention import PassIndices
 from tokenmill.kernels import (
-    adamw,
     attention,
     convolution,
     cross_entropy,
@@ -88,10 +87,8 @@ class Sizes:
         return torch.randn(*shape).to(self.dtype)
 
     def rows(self, width: int) -> None:
-        """The norms."""
-        inputs = self.draw(64, width), self.draw(64, width), self.draw(width)
-        both_ways(lambda x, w: norm.rms_norm_triton(x, w, 1e-5), inputs[0], inputs[2])
-        both_ways(lambda x, r, w: norm.add_rms_norm_triton(x, r, w, 1e-5), *inputs)
+        """The norm."""
+        both_ways(lambda x, w: norm.rms_norm_triton(x, w, 1e-5), self.draw(64, width), self.draw(width))
 
     def heads(self, numbers: tuple[int, int], head_dim: int) -> None:
         """Rotation, and attention over documents; with the soft cap, causal."""
@@ -166,19 +163,11 @@ def both_ways(function: Callable[..., Any], *inputs: Tensor) -> None:
     torch.autograd.grad(outputs, leaves, [torch.zeros_like(value) for value in outputs])
 
 
-def update() -> None:
-    """The optimizer, whose numbers are always float32."""
-    lists: list[list[Tensor]] = [[torch.zeros(5000)] for _ in range(4)]
-    tensors = adamw.Tensors(masters=lists[0], means=lists[1], squares=lists[2], gradients=lists[3])
-    constants = {"beta1": 0.9, "beta2": 0.95, "eps": 1e-8, "decay": 0.1, "learning_rate": 0.1, "scale": 1.0}
-    adamw.update_triton(tensors, adamw.AdamWConstants(**constants, mean_bias=0.1, square_bias=0.05))
-
-
 def _all_kernels(dtype: torch.dtype) -> None:
     """Every kernel, at the largest sizes of the presets, and with heads of 256 as in Gemma."""
     sizes, models = Sizes(dtype), PRESETS.values()
     sizes.rows(128)
-    sizes.rows(max(model.hidden_size for model in models))
+    sizes.rows(norm.MIN_TORCH_WIDTH - 16)
     for head_dim in (64, 256) if dtype == torch.float32 else (128, 256):
         sizes.heads((32, 8), head_dim)
         sizes.paged((32, 8), head_dim)
@@ -186,7 +175,6 @@ def _all_kernels(dtype: torch.dtype) -> None:
     sizes.scan(*max((model.mamba.head_dim, model.mamba.state_size) for model in models if model.mamba))
     sizes.packed()
     sizes.others()
-    update()
 
 
 def _fit(dtype: torch.dtype, limit: int = 0) -> Rows:

@@ -2,6 +2,7 @@
 
 import functools
 import importlib.machinery
+import itertools
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -12,13 +13,14 @@ import torch
 from lib import parity_runs
 from lib.program import new_row
 from null_cuda import one_rank
-from null_cuda.cases import Rows, case
+from null_cuda.cases import Rows, case, same_as_cpu
 from null_cuda.device import counting, triton_launches
 from torch import Tensor
 from torch.nn.attention import current_flash_attention_impl
 
-from tokenmill.kernels import gated_delta, grouped_mm, ssd
+from tokenmill.kernels import adamw, gated_delta, grouped_mm, norm, ssd
 from tokenmill.kernels.attention import attention, packed_sequences
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.kernels.libraries import checks, flash_versions
 from tokenmill.kernels.matmuls import wide
@@ -30,6 +32,8 @@ from tokenmill.models.presets import preset
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.linear import sink_of
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.training.optimization.optimizer import AdamW
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.recompute import block_runner
 
@@ -97,10 +101,47 @@ def margins() -> Rows:
     """Sound kernels are far within the tolerance of their checks."""
     own_flash = replace(flash_versions._build_check(None, 64, torch.bfloat16), name="torch's FlashAttention")
     scans = gated_delta._build_check((1, 32), (2, 32)), ssd._build_check(2, 16, 32)
-    for check in (own_flash, *grouped_mm.grouped_mm_checks(GPU), *wide.wide_checks(GPU), *scans):
+    of_torch = *grouped_mm.grouped_mm_checks(GPU), *wide.wide_checks(GPU), *adamw.adamw_checks(GPU)
+    for check in (own_flash, *of_torch, *scans):
         yield new_row(
             check.name, checks.measure_deviation(check, GPU), "deviation", 4, at_most=check.tolerance
         )
+
+
+def _norm_passes(width: int, device: str, *, is_frozen: bool) -> Tensor:
+    values = torch.randn(5, width, generator=torch.Generator().manual_seed(0)).to(device)
+    inputs = values[::2].requires_grad_()
+    weight = values[1].requires_grad_(not is_frozen)
+    normed = norm.rms_norm(inputs, weight, 0.1)
+    grads = torch.autograd.grad(normed, [inputs] if is_frozen else [inputs, weight], values[2:])
+    return torch.cat([each.detach().flatten() for each in (normed, *grads)])
+
+
+@case(mode="compute", is_quick=True)
+def fused_norm() -> Rows:
+    """Wide rows take torch's RMSNorm, and in plain mode narrow ones do too."""
+    for width, is_plain, is_frozen in itertools.product((48, 2048), (False, True), (False, True)):
+        name = f"width {width}, plain {is_plain}, frozen {is_frozen}"
+        with turned_off(FAST_PATHS if is_plain else ()), counting() as counts:
+            row = same_as_cpu(name, functools.partial(_norm_passes, width, is_frozen=is_frozen))
+        assert counts.triton == (2 if width == 48 and not is_plain else 0), name
+        assert counts.launches <= 5, f"{name}: {counts.launches} launches, so torch has not fused it"
+        yield row
+
+
+@case(mode="count", is_quick=True)
+def adamw_step() -> Rows:
+    """A clipped update of a billion weights, fused and in plain mode; plans allow no memory for it."""
+    shapes = [(128_256, 4096), *[(14_336, 4096)] * 8, (4096,), (0, 4096)]
+    values = {str(index): torch.empty(shape, device=GPU) for index, shape in enumerate(shapes)}
+    gradients = {name: torch.empty_like(value) for name, value in values.items()}
+    optimizer = AdamW(values, OptimizerConfig())
+    for name, off, max_megabytes in (("fused", (), 1), ("plain", FAST_PATHS, 140)):
+        with turned_off(off), counting() as counts:
+            optimizer.step(gradients, learning_rate=0.1, scale=0.5)
+        extra = (counts.peak_bytes - torch.cuda.memory_allocated()) / 1e6
+        yield new_row(f"{name}, {counts.launches} launches", extra, "MB", 0, at_most=max_megabytes)
+        yield new_row(name, counts.syncs + counts.uploads, "syncs and uploads", at_most=0)
 
 
 def _step_gradients() -> tuple[Tensor, int]:

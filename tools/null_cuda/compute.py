@@ -97,7 +97,7 @@ class _Compute(TorchDispatchMode):  # type: ignore[no-untyped-call]
             return _collective(func, args, kwargs)
         if target == "meta" or not (target == "cuda" or any(tensor.is_cuda for tensor in tensors)):
             return func(*args, **kwargs)
-        if torch._C._dispatch_has_kernel_for_dispatch_key(func.name(), _COMPOSITE):
+        if name not in FUSED and torch._C._dispatch_has_kernel_for_dispatch_key(func.name(), _COMPOSITE):
             with self:
                 return func._op_dk(_COMPOSITE, *args, **kwargs)
         if func.is_view or name in _NO_VALUES or torch.Tag.inplace_view in func.tags:

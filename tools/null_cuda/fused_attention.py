@@ -1,4 +1,4 @@
-"""Values of torch's fused attention kernels for GPUs, computed on a CPU from their documented meaning.
+"""Values of torch's fused attention and RMSNorm for GPUs, computed on a CPU from their documented meaning.
 
 Sources: the README of Dao-AILab/flash-attention for the causal mask (aligned to the lower right) and the
 window; torch/nn/attention/bias.py and varlen.py for the arguments. Nothing here comes from tokenmill's
@@ -95,6 +95,24 @@ def _efficient_backward(named: Named) -> list[Tensor]:
     return call.backward(named["grad_out_"], *call.forward())
 
 
+def _rms_norm(named: Named) -> list[Tensor]:
+    """Return the output, and one over the root mean square; the formula is that of torch.nn.RMSNorm."""
+    assert len(named["normalized_shape"]) == 1
+    inputs = named["input"].double()
+    eps = torch.finfo(torch.float32).eps if named["eps"] is None else named["eps"]
+    rstd = (inputs.square().mean(-1, keepdim=True) + eps).rsqrt()
+    return [inputs * rstd * (1 if named["weight"] is None else named["weight"]), rstd]
+
+
+def _rms_norm_backward(named: Named) -> list[Tensor]:
+    grad = named["grad_out"].double()
+    units = named["input"].double() * named["rstd"]
+    weighted = grad if named["weight"] is None else grad * named["weight"]
+    of_inputs = (weighted - units * (weighted * units).mean(-1, keepdim=True)) * named["rstd"]
+    of_weight = (grad * units).reshape(-1, units.shape[-1]).sum(0)
+    return list(itertools.compress([of_inputs, of_weight], named["output_mask"]))
+
+
 FUSED: Mapping[str, Callable[[Named], Sequence[Tensor]]] = {
     "_flash_attention_forward": lambda named: _Call(named).forward(),
     "_flash_attention_backward": lambda named: _Call(named).backward(
@@ -102,5 +120,7 @@ FUSED: Mapping[str, Callable[[Named], Sequence[Tensor]]] = {
     ),
     "_efficient_attention_forward": lambda named: _Call(named).forward()[:1],
     "_efficient_attention_backward": _efficient_backward,
+    "_fused_rms_norm": _rms_norm,
+    "_fused_rms_norm_backward": _rms_norm_backward,
 }
 """Operation -> function from its arguments by name to its first results."""

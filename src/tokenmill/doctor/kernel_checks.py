@@ -204,25 +204,9 @@ def _convolved(function: Callable[..., Tensor], x: Tensor, weight: Tensor, bias:
     return function(x, weight, bias, None, positions[None].to(x.device))
 
 
-def _updated(choose: Callable[[adamw.Tensors], Any], *tensors: Tensor) -> list[Tensor]:
-    master, mean, root, gradient = (each.float() for each in tensors)
-    state = adamw.Tensors(masters=[master], means=[mean], squares=[1 + root.square()], gradients=[gradient])
-    constants = adamw.AdamWConstants(
-        beta1=0.9,
-        beta2=0.95,
-        eps=1e-8,
-        decay=0.1,
-        learning_rate=0.5,
-        scale=0.5,
-        mean_bias=0.3,
-        square_bias=0.2,
-    )
-    choose(state)(state, constants)
-    return [*state.masters, *state.means, *state.squares]
-
-
 def _layer_cases() -> dict[str, KernelCase]:
     rows, weight = (_SEQ_LEN, _WIDTH), (_WIDTH,)
+    wide = norm.MIN_TORCH_WIDTH + _WIDTH
     heads = [(1, count, _SEQ_LEN, _HEAD_DIM) for count in (4, 2)]
     scan = [(1, _SEQ_LEN, 2, _HEAD_DIM), (1, _SEQ_LEN, 2), (2,), *[(1, _SEQ_LEN, 1, 32)] * 2]
 
@@ -231,6 +215,9 @@ def _layer_cases() -> dict[str, KernelCase]:
 
     return {
         "RMSNorm": _both(normed, norm.rms_norm, norm.rms_norm_reference, [rows, weight]),
+        "RMSNorm, wide rows": _both(
+            normed, norm.rms_norm, norm.rms_norm_reference, [(_SEQ_LEN, wide), (wide,)]
+        ),
         "add and RMSNorm": _both(
             normed, norm.add_rms_norm, norm.add_rms_norm_reference, [rows, rows, weight]
         ),
@@ -251,8 +238,13 @@ def _layer_cases() -> dict[str, KernelCase]:
         "causal convolution": _both(
             _convolved, causal_convolution, causal_convolution_reference, [(1, *rows), (_WIDTH, 1, 4), weight]
         ),
+        # This update takes over from torch's fused one, which is in ``library_checks``.
         "AdamW": _both(
-            _updated, adamw.choose_update, lambda _: adamw.update_reference, [rows] * 4, has_gradients=False
+            adamw.trial_update,
+            adamw.update_together,
+            adamw.update_reference,
+            [(5000,)] * 4,
+            has_gradients=False,
         ),
     }
 

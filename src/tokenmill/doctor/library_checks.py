@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from tokenmill.doctor.journal import CheckJournal, error_of
+from tokenmill.kernels.adamw import adamw_checks
 from tokenmill.kernels.gated_delta import gated_delta_checks
 from tokenmill.kernels.grouped_mm import grouped_mm_checks
 from tokenmill.kernels.libraries.checks import LibraryCheck, measure_deviation
@@ -22,6 +23,7 @@ LIBRARIES: tuple[Callable[[torch.device], Sequence[LibraryCheck]], ...] = (
     fp8_checks,
     grouped_mm_checks,
     wide_checks,
+    adamw_checks,
 )
 """Each row returns its checks for a GPU: none if the library is not installed or not made for that GPU."""
 

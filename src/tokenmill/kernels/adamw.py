@@ -3,10 +3,11 @@
     m = β₁ m + (1-β₁) g      v = β₂ v + (1-β₂) g²
     w = w - λ η w - η (m / (1-β₁ᵗ)) / (√(v / (1-β₂ᵗ)) + ε)
 
-The Triton version reads and writes every number once, in one launch for all tensors of a list. Tolerance
-against float64: at most twice the error of the reference in float32.
+A GPU uses torch's fused kernel, which reads and writes every number once. No comparison of gradients sees an
+optimizer, so the kernel is compared with the reference before its first use.
 """
 
+import functools
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -16,13 +17,18 @@ from torch import Tensor
 
 from tokenmill.internals import has_internal
 from tokenmill.kernels.checking.fast_paths import is_on
-from tokenmill.kernels.jit import Value, constexpr, jit, tl, use_triton
+from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
 __all__ = ["AdamWConstants", "Tensors", "Update", "choose_update", "update_reference", "update_together"]
 
 _FOREACH = ("mul_", "lerp_", "addcmul_", "sqrt", "add_", "addcdiv_")
-_BLOCK = 2048  # numbers that a program changes
+_FUSED_ARGUMENTS = (
+    "self grads exp_avgs exp_avg_sqs max_exp_avg_sqs state_steps "
+    "lr beta1 beta2 weight_decay eps amsgrad maximize"
+)
+_LATE_STEP = 1e30  # βᵗ is zero by then
 _CACHED = 1 << 16  # numbers of each kind that stay in a CPU's cache
+_GPU_BATCH = 1 << 24  # numbers whose roots are held at once; all of them would be as large as a moment
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,14 +87,10 @@ def update_reference(tensors: Tensors, constants: AdamWConstants) -> None:
 def update_together(tensors: Tensors, constants: AdamWConstants) -> None:
     """AdamW with foreach operations, which need few kernel launches on a GPU.
 
-    A CPU updates as many values at a time as fit into its cache; this does not change the result.
+    It updates a batch of values at a time, which does not change the result.
     """
     if not all(has_internal(f"torch._foreach_{name}") for name in _FOREACH):
         update_reference(tensors, constants)
-        return
-    device = tensors.masters[0].device if tensors.masters else None
-    if device is None or device.type != "cpu":
-        _update_some(tensors, constants)
         return
     for batch in _batches(tensors):
         masters, means, squares, gradients = map(list, zip(*batch, strict=True))
@@ -96,17 +98,19 @@ def update_together(tensors: Tensors, constants: AdamWConstants) -> None:
 
 
 def _batches(tensors: Tensors) -> Iterator[list[tuple[Tensor, ...]]]:
-    """Master, mean, square and gradient of as many parameters, or rows of one, as fit into the cache."""
+    """Master, mean, square and gradient of as many parameters, or rows of one, as fit into a batch."""
     batch, total = list[tuple[Tensor, ...]](), 0
     for state in zip(tensors.masters, tensors.means, tensors.squares, tensors.gradients, strict=True):
-        count = state[0].numel() // _CACHED
+        limit = _CACHED if state[0].is_cpu else _GPU_BATCH
+        count = state[0].numel() // limit
         for rows in zip(*(each.chunk(count) for each in state), strict=True) if count > 1 else [state]:
-            if batch and total + rows[0].numel() > _CACHED:
+            if batch and total + rows[0].numel() > limit:
                 yield batch
                 batch, total = [], 0
             batch.append(rows)
             total += rows[0].numel()
-    yield batch
+    if batch:
+        yield batch
 
 
 def _update_some(tensors: Tensors, constants: AdamWConstants) -> None:
@@ -125,57 +129,75 @@ def _update_some(tensors: Tensors, constants: AdamWConstants) -> None:
     torch._foreach_addcdiv_(tensors.masters, tensors.means, roots, value=-rate)
 
 
-def update_triton(tensors: Tensors, constants: AdamWConstants) -> None:
-    """AdamW in one kernel, for contiguous float32 tensors. It does not modify the gradients."""
-    device = tensors.masters[0].device
-    sizes = torch.tensor([master.numel() for master in tensors.masters])
-    blocks = (sizes + _BLOCK - 1) // _BLOCK
-    owners = torch.repeat_interleave(torch.arange(len(sizes)), blocks)
-    firsts = torch.arange(len(owners)) - (blocks.cumsum(0) - blocks)[owners]
-    lists = (tensors.masters, tensors.means, tensors.squares, tensors.gradients)
-    table = torch.tensor([[tensor.data_ptr() for tensor in part] for part in lists] + [sizes.tolist()])
-    if len(owners):
-        _update_kernel[(len(owners),)](
-            table.to(device), owners.to(device), firsts.to(device), len(sizes),
-            1 - constants.beta1, constants.beta2, 1 - constants.beta2, constants.eps, 1 - constants.decay,
-            constants.scale, constants.learning_rate / constants.mean_bias, constants.square_bias,
-            BLOCK=_BLOCK, num_warps=8,
-        )  # fmt: skip
+def update_fused(tensors: Tensors, constants: AdamWConstants) -> None:
+    """AdamW by the kernel of ``torch.optim.AdamW(fused=True)``, for contiguous float32 tensors.
 
-
-@jit
-def _update_kernel(
-    table: Value, owners: Value, firsts: Value, num_tensors: Value, new1: Value, beta2: Value, new2: Value,
-    eps: Value, kept: Value, scale: Value, rate: Value, square_bias: Value, BLOCK: constexpr,
-) -> None:  # fmt: skip
-    """A block of one tensor; ``table`` holds addresses of masters, means, squares, gradients, and sizes."""
-    number = tl.pointer_type(tl.float32)
-    entry = table + tl.load(owners + tl.program_id(0))
-    master = tl.load(entry).to(number)
-    mean = tl.load(entry + num_tensors).to(number)
-    square = tl.load(entry + 2 * num_tensors).to(number)
-    gradient = tl.load(entry + 3 * num_tensors).to(number)
-    places = tl.load(firsts + tl.program_id(0)) * BLOCK + tl.arange(0, BLOCK)
-    inside = places < tl.load(entry + 4 * num_tensors)
-    g = tl.load(gradient + places, mask=inside, other=0.0) * scale
-    m = tl.load(mean + places, mask=inside, other=0.0)
-    v = tl.load(square + places, mask=inside, other=0.0)
-    m += (g - m) * new1
-    v = v * beta2 + g * g * new2
-    w = tl.load(master + places, mask=inside, other=0.0) * kept
-    w -= rate * m / (tl.sqrt(v / square_bias) + eps)
-    tl.store(mean + places, m, mask=inside)
-    tl.store(square + places, v, mask=inside)
-    tl.store(master + places, w, mask=inside)
+    That kernel would compute 1 - βᵗ in float32, from a counter on the device. It is given a step at which
+    both corrections are one, and the true ones go into the rate and eps, as in ``update_reference``.
+    """
+    # A rank may have no rows of a parameter, and torch compares even the strides of empty tensors.
+    lists = (tensors.masters, tensors.gradients, tensors.means, tensors.squares)
+    masters, gradients, means, squares = ([each for each in part if each.numel()] for part in lists)
+    if not masters:
+        return
+    root_bias = math.sqrt(constants.square_bias)
+    rate = constants.learning_rate * root_bias / constants.mean_bias
+    if not rate or not constants.scale:  # the kernel takes the decay relative to the rate, and 1 / scale
+        update_together(tensors, constants)
+        return
+    steps = [masters[0].new_full((), _LATE_STEP)] * len(masters)
+    divisor = None if constants.scale == 1 else masters[0].new_full((), 1 / constants.scale)
+    torch.ops.aten._fused_adamw_.default(
+        masters, gradients, means, squares, [], steps,
+        lr=rate, beta1=constants.beta1, beta2=constants.beta2, weight_decay=constants.decay / rate,
+        eps=constants.eps * root_bias, amsgrad=False, maximize=False, grad_scale=divisor,
+    )  # fmt: skip
 
 
 def choose_update(tensors: Tensors) -> Update:
     """The fastest of the updates that these tensors allow; all of them agree."""
-    lists = (tensors.masters, tensors.means, tensors.squares, tensors.gradients)
-    if all(_is_plain(tensor) for part in lists for tensor in part) and is_on("adamw"):
-        return update_triton
+    every = [*tensors.masters, *tensors.means, *tensors.squares, *tensors.gradients]
+    suits = bool(every) and all(map(_suits_fused, every)) and _has_fused()
+    if suits and is_on("adamw") and passes(_CHECK, every[0].device):
+        return update_fused
     return update_together
 
 
-def _is_plain(tensor: Tensor) -> bool:
-    return use_triton(tensor) and tensor.dtype == torch.float32 and tensor.is_contiguous()
+def _suits_fused(tensor: Tensor) -> bool:
+    return tensor.is_cuda and tensor.dtype == torch.float32 and tensor.is_contiguous()
+
+
+def _has_fused() -> bool:
+    return has_internal("torch.ops.aten._fused_adamw_", _FUSED_ARGUMENTS)
+
+
+def trial_update(update: Update, *inputs: Tensor) -> list[Tensor]:
+    """Return masters and moments after an update of four random vectors, in which every constant matters."""
+    master, mean, root, gradient = (each.float() for each in inputs)
+    square = root.square()
+    # torch's kernel has one loop for aligned tensors, and another for the rest
+    masters, means, squares, gradients = (
+        list(each.tensor_split([1024, 1025])) for each in (master, mean, square, gradient)
+    )
+    constants = AdamWConstants(
+        beta1=0.9, beta2=0.95, eps=0.4, decay=0.1, learning_rate=0.5, scale=0.7, mean_bias=0.3,
+        square_bias=0.2,
+    )  # fmt: skip
+    update(Tensors(masters=masters, means=means, squares=squares, gradients=gradients), constants)
+    return [master, mean, square]
+
+
+_CHECK = LibraryCheck(
+    name="torch's fused AdamW",
+    kernel=functools.partial(trial_update, update_fused),
+    reference=functools.partial(trial_update, update_reference),
+    shapes=[(70_000,)] * 4,  # more than one block of the kernel
+    dtype=torch.float32,
+    tolerance=1e-5,
+    has_gradients=False,
+)
+
+
+def adamw_checks(_device: torch.device) -> list[LibraryCheck]:
+    """Return the check of torch's fused kernel, which every GPU can run."""
+    return [_CHECK] if _has_fused() else []

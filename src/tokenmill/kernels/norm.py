@@ -1,4 +1,6 @@
-"""Root mean square normalisation (arXiv:1910.07467, section 4), alone and fused with a residual sum.
+"""Root mean square normalisation (arXiv:1910.07467, section 4), alone and after a residual sum.
+
+A GPU uses torch's fused kernel, and for narrow rows a Triton kernel.
 
 Tolerances of the Triton version against float64: at most twice the error of the reference in the
 same dtype, outputs and gradients.
@@ -9,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
+from torch.nn import functional
 
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
@@ -26,7 +29,9 @@ from tokenmill.kernels.jit import (
 
 __all__ = ["add_rms_norm", "add_rms_norm_reference", "rms_norm", "rms_norm_reference"]
 
-_MAX_COLUMNS = 16_384  # a row is held in registers
+MIN_TORCH_WIDTH = 2048
+"""torch sums the weight's gradient with a thread block for every 32 columns (layer_norm_kernel.cu), so
+narrower rows leave most of a GPU idle. docs/kernels.md has the cost."""
 _TILE_VALUES = 2048  # with one narrow row at a time, as of a head, a program would only wait for memory
 _PROGRAMS = 512  # of the backward pass: each adds up its rows' gradient of the weight
 
@@ -59,10 +64,14 @@ def rms_norm(inputs: Tensor, weight: Tensor, eps: float) -> Tensor:
         eps: added to the mean of squares, inside the root.
 
     Returns:
-        [..., H]. As in Llama of Hugging Face the cast to the input's dtype comes before the weight.
+        [..., H]. As in Llama of Hugging Face the cast to the input's dtype comes before the weight, but a
+        GPU's kernels round only their result.
     """
-    if _fits(inputs, weight):
-        return rms_norm_triton(inputs, weight, eps)
+    if inputs.is_cuda and inputs.dtype == weight.dtype and not torch.compiler.is_compiling():
+        if inputs.shape[-1] < MIN_TORCH_WIDTH and use_triton(inputs, weight) and is_on("norm"):
+            return rms_norm_triton(inputs, weight, eps)
+        # torch would copy other strides in both passes
+        return functional.rms_norm(inputs.contiguous(), inputs.shape[-1:], weight, eps)
     if kernels := numba_kernels(inputs, weight):
         outputs = torch.empty_like(inputs)
         kernels.rms_norm(rows_of(inputs), weight.detach().numpy(), eps, rows_of(outputs))
@@ -88,14 +97,6 @@ def add_rms_norm_by_hand(
     return normed, summed
 
 
-def add_rms_norm_triton(
-    inputs: Tensor, residual: Tensor, weight: Tensor, eps: float
-) -> tuple[Tensor, Tensor]:
-    """Sum and normalisation in one kernel; arguments as in ``add_rms_norm``."""
-    normed, summed = apply(_AddRMSNorm, inputs, residual, weight, eps)
-    return normed, summed
-
-
 def add_rms_norm(inputs: Tensor, residual: Tensor, weight: Tensor, eps: float) -> tuple[Tensor, Tensor]:
     """Add to the residual stream and normalise the sum.
 
@@ -108,8 +109,9 @@ def add_rms_norm(inputs: Tensor, residual: Tensor, weight: Tensor, eps: float) -
     Returns:
         The normalised sum and the sum itself, both [..., H].
     """
-    if _fits(inputs, weight) and residual.dtype == inputs.dtype:
-        return add_rms_norm_triton(inputs, residual, weight, eps)
+    if inputs.is_cuda:
+        summed = inputs + residual
+        return rms_norm(summed, weight, eps), summed
     if kernels := numba_kernels(inputs, residual, weight):
         outputs, sums = torch.empty_like(inputs), torch.empty_like(inputs)
         arrays = rows_of(inputs), rows_of(residual), weight.detach().numpy()
@@ -118,11 +120,6 @@ def add_rms_norm(inputs: Tensor, residual: Tensor, weight: Tensor, eps: float) -
     if use_manual_backward(inputs, residual, weight):
         return add_rms_norm_by_hand(inputs, residual, weight, eps)
     return add_rms_norm_reference(inputs, residual, weight, eps)
-
-
-def _fits(inputs: Tensor, weight: Tensor) -> bool:
-    suits = inputs.dtype == weight.dtype and inputs.shape[-1] <= _MAX_COLUMNS
-    return suits and use_triton(inputs, weight) and is_on("norm")
 
 
 def _scales(inputs: Tensor, eps: float) -> Tensor:
@@ -175,14 +172,11 @@ class _AddRMSNormByHand(torch.autograd.Function):
 @jit
 def _forward_kernel(
     inputs: Value,
-    residual: Value,
     weight: Value,
     normed: Value,
-    summed: Value,
     scales: Value,
     width: Value,
     eps: Value,
-    ADDS: constexpr,
     BLOCK: constexpr,
 ) -> None:
     row = tl.program_id(0).to(tl.int64)
@@ -190,30 +184,23 @@ def _forward_kernel(
     inside = columns < width
     places = row * width + columns
     value = tl.load(inputs + places, mask=inside, other=0.0).to(tl.float32)
-    if ADDS:
-        value += tl.load(residual + places, mask=inside, other=0.0).to(tl.float32)
-        rounded = value.to(summed.dtype.element_ty)  # the norm sees what the stream holds
-        tl.store(summed + places, rounded, mask=inside)
-        value = rounded.to(tl.float32)
     scale = 1.0 / tl.sqrt(tl.sum(value * value, axis=0) / width + eps)
     tl.store(scales + row, scale)
     factor = tl.load(weight + columns, mask=inside, other=0.0).to(tl.float32)
-    result = (value * scale).to(normed.dtype.element_ty).to(tl.float32) * factor
+    result = value * scale * factor
     tl.store(normed + places, result.to(normed.dtype.element_ty), mask=inside)
 
 
 @jit
 def _backward_kernel(
     grad_normed: Value,
-    grad_summed: Value,
-    summed: Value,
+    inputs: Value,
     weight: Value,
     scales: Value,
     grad_inputs: Value,
     grad_weights: Value,
     num_rows: Value,
     width: Value,
-    ADDS: constexpr,
     BLOCK: constexpr,
     ROWS: constexpr,
 ) -> None:
@@ -226,80 +213,41 @@ def _backward_kernel(
         places = rows * width + columns[None, :]
         inside = (rows < num_rows) & (columns < width)[None, :]
         scale = tl.load(scales + rows, mask=rows < num_rows, other=0.0)
-        unit = tl.load(summed + places, mask=inside, other=0.0).to(tl.float32) * scale
+        unit = tl.load(inputs + places, mask=inside, other=0.0).to(tl.float32) * scale
         grad = tl.load(grad_normed + places, mask=inside, other=0.0).to(tl.float32)
         grad_weight += grad * unit
         grad *= factor
         grad = scale * (grad - unit * (tl.sum(grad * unit, axis=1)[:, None] / width))
-        if ADDS:
-            grad += tl.load(grad_summed + places, mask=inside, other=0.0).to(tl.float32)
         tl.store(grad_inputs + places, grad.to(grad_inputs.dtype.element_ty), mask=inside)
     tl.store(grad_weights + program * width + columns, tl.sum(grad_weight, axis=0), mask=columns < width)
-
-
-def _forward(
-    inputs: Tensor, residual: Tensor | None, weight: Tensor, eps: float
-) -> tuple[Tensor, Tensor, Tensor]:
-    """Normed, summed, and one over the root mean square of each row."""
-    inputs = inputs.contiguous()
-    width, num_rows = inputs.shape[-1], inputs.numel() // inputs.shape[-1]
-    normed = torch.empty_like(inputs)
-    summed = inputs if residual is None else torch.empty_like(inputs)
-    scales = torch.empty(num_rows, dtype=torch.float32, device=inputs.device)
-    block = power_of_two(width)
-    other = inputs if residual is None else residual.contiguous()
-    if num_rows:
-        _forward_kernel[(num_rows,)](
-            inputs, other, weight, normed, summed, scales, width, eps,
-            ADDS=residual is not None, BLOCK=block, num_warps=_num_warps(block),
-        )  # fmt: skip
-    return normed, summed, scales
-
-
-def _backward(ctx: Any, grad_normed: Tensor, grad_summed: Tensor | None) -> tuple[Tensor, Tensor]:
-    """Gradients of the sum and of the weight."""
-    summed, weight, scales = ctx.saved_tensors
-    width, num_rows = summed.shape[-1], scales.shape[0]
-    block = power_of_two(width)
-    tile_rows = max(1, _TILE_VALUES // block)
-    programs = max(1, min(_PROGRAMS, divide_up(num_rows, tile_rows)))
-    grad_inputs = torch.empty_like(summed)
-    grad_weights = torch.empty(programs, width, dtype=torch.float32, device=summed.device)
-    grad_normed = grad_normed.contiguous()
-    other = grad_normed if grad_summed is None else grad_summed.contiguous()
-    _backward_kernel[(programs,)](
-        grad_normed, other, summed, weight, scales, grad_inputs, grad_weights, num_rows, width,
-        ADDS=grad_summed is not None, BLOCK=block, ROWS=tile_rows, num_warps=_num_warps(block),
-    )  # fmt: skip
-    return grad_inputs, grad_weights.sum(dim=0).to(weight.dtype)
-
-
-def _num_warps(block: int) -> int:
-    return min(16, max(4, block // 512))
 
 
 class _RMSNorm(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, inputs: Tensor, weight: Tensor, eps: float) -> Tensor:
-        normed, summed, scales = _forward(inputs, None, weight, eps)
-        ctx.save_for_backward(summed, weight, scales)
+        inputs = inputs.contiguous()
+        width = inputs.shape[-1]
+        num_rows = inputs.numel() // width
+        normed = torch.empty_like(inputs)
+        scales = torch.empty(num_rows, dtype=torch.float32, device=inputs.device)
+        if num_rows:
+            _forward_kernel[(num_rows,)](
+                inputs, weight, normed, scales, width, eps, BLOCK=power_of_two(width)
+            )
+        ctx.save_for_backward(inputs, weight, scales)
         return normed
 
     @staticmethod
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, Tensor, None]:
-        return *_backward(ctx, grad_outputs[0], None), None
-
-
-class _AddRMSNorm(torch.autograd.Function):
-    @staticmethod
-    def forward(
-        ctx: Any, inputs: Tensor, residual: Tensor, weight: Tensor, eps: float
-    ) -> tuple[Tensor, Tensor]:
-        normed, summed, scales = _forward(inputs, residual, weight, eps)
-        ctx.save_for_backward(summed, weight, scales)
-        return normed, summed
-
-    @staticmethod
-    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, Tensor, Tensor, None]:
-        grad, grad_weight = _backward(ctx, *grad_outputs)
-        return grad, grad, grad_weight, None
+        inputs, weight, scales = ctx.saved_tensors
+        width = inputs.shape[-1]
+        block = power_of_two(width)
+        tile_rows = max(1, _TILE_VALUES // block)
+        programs = max(1, min(_PROGRAMS, divide_up(len(scales), tile_rows)))
+        grad_inputs = torch.empty_like(inputs)
+        grad_weights = torch.empty(programs, width, dtype=torch.float32, device=inputs.device)
+        _backward_kernel[(programs,)](
+            grad_outputs[0].contiguous(), inputs, weight, scales, grad_inputs, grad_weights, len(scales),
+            width, BLOCK=block, ROWS=tile_rows,
+        )  # fmt: skip
+        return grad_inputs, grad_weights.sum(dim=0).to(weight.dtype), None

@@ -105,7 +105,7 @@ def _feed_forward(config: TransformerConfig, layer: int, layout: Layout) -> nn.M
 
 
 def _add_and_norm(norm: nn.Module, added_bph: Tensor, x_bph: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the normalised sum and the sum; RMSNorm has one kernel for both."""
+    """Return the normalised sum and the sum; on a CPU, RMSNorm has one kernel for both."""
     if type(norm) is RMSNorm:
         return norm.add(added_bph, x_bph)
     summed_bph = added_bph + x_bph

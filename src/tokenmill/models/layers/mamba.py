@@ -159,7 +159,8 @@ class MambaConfig(RecurrentMixer):
         scores = padded * CHUNK * (3 * heads + groups)
         inside = (scores + padded * (4 * inner + 4 * shared + 4 * heads)) * exact + 2 * chunks * state
         results = (padded * (CHUNK * groups + 2 * inner) + chunks * state // exact) * exact
-        return SavedBytes(whole=outer + inside + tokens * inner * exact, products=products + results)
+        gated = tokens * inner * (exact if load.is_cpu or self.num_groups < tp else short)  # the norm's input
+        return SavedBytes(whole=outer + inside + gated, products=products + results)
 
     def forward_work(self, config: ModelConfig, layer: int, load: LocalMicrobatch) -> tuple[float, float]:
         """Count the values that a pass moves; the scan's small matmuls count as the values of equal time.

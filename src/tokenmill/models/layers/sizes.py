@@ -119,7 +119,7 @@ class SavedBytes:
 def norm_bytes(width: int, rows: int, load: LocalMicrobatch) -> SavedBytes:
     """A norm saves its input and one value per row; under autograd, an upcast and a normalised input."""
     numel = rows * width
-    if load.is_fused or load.is_by_hand:
+    if not load.is_cpu or load.is_by_hand:
         return SavedBytes(whole=numel * load.short + rows * load.exact)
     return SavedBytes(whole=numel * (load.exact + load.short) + rows * load.exact)
 
