@@ -13,8 +13,8 @@ constraint: ""            # node features that jobs need, as in sbatch --constra
 gpu_jobs: {}              # what differs for them, such as {account: my_gpus}; see docs/placement.md
 network_interface: ""     # over which the ranks of a gang connect, such as ib0; found if empty
 
-# Of your shell only PATH, HOME, USER, LANG, LC_ALL, SHELL, TMPDIR, the settings of caches, Hub and proxies, and these
-# variables reach a job. Name PYTHONPATH if your own entries are there.
+# Of your shell only PATH, HOME, USER, LANG, LC_ALL, SHELL, TMPDIR, the settings of caches, Hub, proxies, NCCL and
+# libfabric, and these variables reach a job. Name PYTHONPATH if your own entries are there.
 environment: [PYTHONPATH]
 # Secrets are files on the nodes, of mode 0600; their values are written nowhere. {HF_TOKEN: /home/me/.hf_token}
 secrets: {}

@@ -137,6 +137,26 @@ def test_gpus_whose_links_are_slower_on_every_node_are_not_at_fault() -> None:
     assert kinds(cluster(network=lambda pair: 10e9 if min(pair) % 2 else 40e9)) == [("warning", ())]
 
 
+@pytest.mark.parametrize(
+    ("share", "found"), [(0.0075, [("slow", ())]), (0.125, [("warning", ())]), (0.5, [])]
+)
+def test_links_that_are_all_slow_alike_are_judged_by_the_hardware_file(share: float, found: list) -> None:
+    between = cluster(network=lambda pair: share * 40e9)
+    within = changed(cluster(), range(8), "collective/all-gather, within a node", bandwidth=share * 360e9)
+    alone = changed(cluster(1), range(2), "collective/all-gather, all ranks", bandwidth=share * 360e9)
+    built_so = replace(H100, network_bandwidth=share * 40e9, node_bandwidth=share * 360e9)
+    for evidence in (between, within, alone):
+        assert kinds(evidence) == found
+        assert not diagnose(evidence, "lab", SITE, [built_so, H100]).findings
+
+
+def test_sockets_beside_a_fabric_are_a_fault_also_without_a_hardware_file() -> None:
+    evidence = changed(cluster(), range(8), "connect/all ranks", network="Socket", unused_fabric="Slingshot")
+    diagnosis = diagnose(evidence, "lab", SITE, [])
+    assert (diagnosis.num_faults, diagnosis.bad_nodes) == (1, [])
+    assert "example_slingshot" in diagnosis.findings[0].fix
+
+
 def test_links_of_a_busy_machine_are_not_judged_but_its_matmuls_are() -> None:
     evidence = cluster(device="cpu", network=lambda pair: 1e9 if 3 in pair else 40e9)
     assert kinds(evidence) == [("slow", (3,))]

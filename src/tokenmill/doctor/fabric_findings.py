@@ -14,7 +14,7 @@ __all__: list[str] = []
 _WARNING_SHARE = 0.25
 """A sound pair of GPUs may have a third of the file's bandwidth, on a board of four without a switch."""
 _FAULT_SHARE = 0.05
-"""Less than eight GPUs get from one shared port of half the file's speed, the least that is built on purpose."""
+"""Even eight GPUs that share one port of half the file's speed get more."""
 _FIXES = {
     "node_bandwidth": "nvidia-smi topo -m should show NVLink, and NCCL_P2P_DISABLE should not be set",
     "network_bandwidth": "the line `NCCL transport` in the logs should name the fast network, and GDRDMA",

@@ -19,7 +19,10 @@ DRIVER = r"""
 #include <unistd.h>
 /* Only the GPU at this address, CUDA's second, has the faults that the variables name. */
 #define BAD "0000:2B:00.0"
-static int value(const char *name) { return getenv(name) ? atoi(getenv(name)) : 0; }
+static int value(const char *name) {
+  if (getenv("SLOW")) usleep(500000);
+  return getenv(name) ? atoi(getenv(name)) : 0;
+}
 static int of(void *device, const char *name) { return device == (void *)(1L << 40) ? value(name) : 0; }
 int cuInit(unsigned flags) { return value("CUDA"); }
 int cuDeviceGetCount(int *count) { *count = 2; return 0; }
@@ -27,7 +30,10 @@ int cuDeviceGet(int *device, int ordinal) { *device = ordinal + 7; return 0; }
 int cuDeviceGetPCIBusId(char *id, int size, int device) {
   snprintf(id, size, device == 8 ? BAD : "0000:9C:00.0"); return 0;
 }
-int nvmlInit_v2(void) { if (value("HANG")) pause(); return value("INIT"); }
+int nvmlInit_v2(void) {
+  if (getenv("HANG") || (getenv("HANG_ONCE") && !unlink(getenv("HANG_ONCE")))) pause();
+  return value("INIT");
+}
 int nvmlSystemGetDriverVersion(char *text, unsigned size) { snprintf(text, size, "535.54.03"); return 0; }
 int nvmlDeviceGetHandleByPciBusId_v2(const char *id, void **device) {
   *device = (void *)(strcmp(id, BAD) ? 1L << 41 : 1L << 40); return of(*device, "HANDLE");
@@ -111,8 +117,36 @@ def test_a_library_that_cannot_be_loaded_is_no_fault(
     gpu_health.check_gpu_health(task)
 
 
+def allow(task: Task, seconds: float) -> None:
+    task.job = replace(task.job, resources=replace(task.job.resources, gpu_check_seconds=seconds))
+
+
+@pytest.mark.slow
+def test_a_slow_driver_gets_the_time_for_each_call_and_a_second_try(
+    task: Task, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "cold").touch()
+    monkeypatch.setenv("HANG_ONCE", str(tmp_path / "cold"))
+    monkeypatch.setenv("SLOW", "1")  # 4 s in all
+    allow(task, 3.5)
+    gpu_health.check_gpu_health(task)
+    assert not (tmp_path / "cold").exists()
+
+
+def test_the_option_turns_the_check_off_or_makes_the_other_ranks_wait(
+    task: Task, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "gpu_check_seconds" not in task.job.recorded()["resources"]  # older workers would refuse it
+    monkeypatch.setenv("ECC", "1")
+    allow(task, 0)
+    gpu_health.check_gpu_health(task)
+    assert task.job.recorded()["resources"]["gpu_check_seconds"] == 0
+    allow(task, 600)
+    assert gpu_health.roll_call_seconds(task) > 2 * 600
+
+
 def test_a_call_that_hangs_is_a_fault(task: Task, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HANG", "1")
-    monkeypatch.setattr(gpu_health, "_MAX_SECONDS", 2.0)
-    with pytest.raises(NodeError, match="does not return from nvmlInit_v2"):
+    allow(task, 2.0)
+    with pytest.raises(NodeError, match=r"(?s)does not return from nvmlInit_v2.*gpu_check_seconds=8"):
         gpu_health.check_gpu_health(task)

@@ -89,7 +89,7 @@ def _warn_of_unexported(site: Site) -> None:
 
 
 def _describe_shell() -> list[str]:
-    """Return the names of this shell's settings, and the folders in which it finds the network's libraries."""
+    """Return the names of this shell's settings, and the folders that hold the network's libraries."""
     names = [name for name in list_passed_settings(Site(name="")) if not name.startswith(_LOGGING_PREFIXES)]
     return names + [
         f"{folder} in {_LIBRARY_PATH}"
@@ -117,7 +117,7 @@ def warn_of_lost(run_url: str, site: Site) -> None:
     present = {*_describe_shell(), *site.variables}
     if lost := [each for each in storage.read_json(url)["settings"] if each not in present]:
         warn_once(
-            f"the run had network settings that this shell lacks, so new jobs start without them: "
-            f"{', '.join(lost)}. If they are needed, cancel the run, load their module and resume; in `setup` "
-            "of the site's file it is loaded for every job"
+            "the run had network settings that this shell lacks, so new jobs start without them: "
+            f"{', '.join(lost)}. If they are needed, cancel the run, load their module and resume; "
+            "in `setup` of the site's file it is loaded for every job"
         )

@@ -9,6 +9,7 @@ time never run into a collective's timeout.
 
 import contextlib
 import functools
+import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
@@ -16,13 +17,14 @@ import torch
 
 from tokenmill.environment import LOOPBACK_SOCKETS, set_defaults, unset_defaults
 from tokenmill.errors import ConfigError
+from tokenmill.executors.gangs.nccl_log import capture_nccl_log
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import resolve_engine
 from tokenmill.inference.generation.batching import Batcher, Draft
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.ranks.lockstep import LeadingBatcher, follow, naming_lost_rank
 from tokenmill.inference.ranks.rank_processes import LeaderLink, RankProcesses
-from tokenmill.parallel.collectives import FileStore, Store, World, store_file
+from tokenmill.parallel.collectives import FileStore, Store, World, barrier, store_file
 from tokenmill.parallel.mesh import Mesh
 
 __all__ = ["ModelLoader", "ModelRanks", "open_ranks"]
@@ -129,7 +131,12 @@ def _run_rank(load: ModelLoader, config: EngineConfig, path: str, link: LeaderLi
 
 def _world(config: EngineConfig, rank: int, store: Store) -> World:
     mesh, device = Mesh(tp=config.tp), torch.device(config.device)
-    return World(rank=rank, mesh=mesh, device=device, store=store, timeout_seconds=_TIMEOUT_SECONDS)
+    with capture_nccl_log() if device.type == "cuda" else contextlib.nullcontext() as nccl_log:
+        world = World(rank=rank, mesh=mesh, device=device, store=store, timeout_seconds=_TIMEOUT_SECONDS)
+    if nccl_log:
+        barrier(world.everyone)  # NCCL connects its links at the first collective
+        logging.getLogger("tokenmill.inference").info("%s", nccl_log.read().describe(spans_nodes=False))
+    return world
 
 
 def _check_gpus(config: EngineConfig) -> None:

@@ -1,0 +1,82 @@
+"""The shell's settings of NCCL and libfabric reach jobs, or a warning names them."""
+
+import os
+
+import pytest
+
+from tokenmill.executors.backends.slurm import client
+from tokenmill.executors.backends.slurm.script import exported, header_line, passed_variables
+from tokenmill.executors.job import Job, Recipe, Resources
+from tokenmill.executors.sites import fabric_settings
+from tokenmill.executors.sites.container import Container
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.sites.user_settings import with_user_settings
+
+SETTINGS = {"NCCL_IB_HCA": "=mlx5_0,mlx5_1", "NCCL_NET": "AWS Libfabric", "FI_PROVIDER": "cxi"}
+LEFT_OUT = {"NCCL_PLUGIN_TOKEN": "0123456789", "NCCL_HOSTID": "login1", "LD_PRELOAD": "/opt/libnccl.so.2"}
+SITE = Site(name="s")
+
+
+def gang(gpus=1):
+    job = Job(name="train", entry="x.y", layout="gang", resources=Resources(tasks=16, gpus=gpus))
+    return Recipe(name="r", inputs={}, jobs=(job,))
+
+
+@pytest.fixture(autouse=True)
+def warnings(tmp_path, monkeypatch):
+    (tmp_path / "libnccl-net.so").touch()
+    monkeypatch.setattr(os, "environ", {**SETTINGS, "LD_LIBRARY_PATH": f"/absent:{tmp_path}"})
+    texts = []
+    monkeypatch.setattr(fabric_settings, "warn_once", texts.append)
+    return texts
+
+
+def test_the_values_reach_a_job_that_a_gate_submits(tmp_path, monkeypatch):
+    wanted = dict(os.environ)
+    os.environ.update(LEFT_OUT, FILE="other")
+    monkeypatch.setattr(client, "_run_sbatch", lambda _, env: monkeypatch.setattr(os, "environ", env))
+    for place in (Site.for_controller, lambda site: site.for_kind(has_gpus=True)):
+        (tmp_path / "script").write_text(header_line("export", exported(place(with_user_settings(SITE)))))
+        client._sbatch(str(tmp_path / "script"))
+        assert os.environ == wanted
+
+
+def test_what_is_left_out_is_named_without_its_value(warnings):
+    os.environ.update(LEFT_OUT)
+    fabric_settings.warn_of_left_out(gang(gpus=0), SITE, is_queued=True)
+    fabric_settings.warn_of_left_out(gang(), SITE, is_queued=False)
+    fabric_settings.warn_of_left_out(gang(), Site(name="s", environment=tuple(LEFT_OUT)), is_queued=True)
+    assert not warnings
+    fabric_settings.warn_of_left_out(gang(), with_user_settings(SITE), is_queued=True)
+    assert [text.split()[0] for text in warnings] == sorted(LEFT_OUT)
+    assert not any(value in text for value in LEFT_OUT.values() for text in warnings)
+
+
+def test_a_site_with_its_own_export_names_what_that_drops(warnings):
+    for export in ("", "ALL,A=1", "PATH,NCCL_NET"):
+        site = with_user_settings(Site(name="s", flags={"export": export}))
+        fabric_settings.warn_of_left_out(gang(), site, is_queued=True)
+    [text] = warnings
+    assert "leaves FI_PROVIDER, NCCL_IB_HCA out" in text
+
+
+def test_a_container_gets_the_settings_and_keeps_its_own_libraries(warnings):
+    site = with_user_settings(Site(name="s", container=Container(runtime="pyxis", image="/a.sqsh")))
+    assert passed_variables(site) == sorted(SETTINGS)
+    fabric_settings.warn_of_left_out(gang(), site, is_queued=True)
+    [text] = warnings
+    assert "LD_LIBRARY_PATH of your shell are left out of the containers" in text
+
+
+def test_a_resume_in_another_shell_names_what_it_lacks(tmp_path, warnings):
+    os.environ.update(LEFT_OUT, NCCL_DEBUG="INFO")
+    fabric_settings.record_settings(gang(), str(tmp_path))
+    stored = (tmp_path / "fabric.json").read_text()
+    assert not any(value in stored for value in (SETTINGS | LEFT_OUT).values())
+    fabric_settings.warn_of_lost(str(tmp_path), SITE)
+    os.environ.clear()
+    os.environ.update(FI_PROVIDER="efa", LD_LIBRARY_PATH="/absent", SLURM_JOB_ID="1")
+    fabric_settings.record_settings(gang(), str(tmp_path))  # a controller keeps the user's record
+    fabric_settings.warn_of_lost(str(tmp_path), Site(name="s", variables={"NCCL_NET": "IB"}))
+    [text] = warnings
+    assert f"without them: NCCL_IB_HCA, {tmp_path} in LD_LIBRARY_PATH." in text
