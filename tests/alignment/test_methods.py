@@ -30,6 +30,7 @@ from tokenmill.alignment.preferences.dpo import DpoConfig
 from tokenmill.errors import ConfigError, FormatError, IdentityError, InputError, JobError, TrainingError
 from tokenmill.executors.job import Sharding, TaskStopped
 from tokenmill.executors.training_status import read_training_statuses
+from tokenmill.kernels.checking.fast_paths import recording_use
 from tokenmill.models.presets import preset
 from tokenmill.values import build
 
@@ -287,3 +288,19 @@ def test_win_rates():
     assert (found["num_prompts"], found["win_rate_by_seed"]) == (3, [0.5, pytest.approx(2 / 3)])
     margin = 4.3027 * statistics.stdev([1, 0.75, 0]) / 3**0.5
     assert found["win_rate"] == pytest.approx({"mean": 1.75 / 3, "margin": margin}, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    "method", [pytest.param(name, marks=() if name == "dpo" else pytest.mark.slow) for name in METHODS]
+)
+def test_a_job_resumes_in_plain_mode_and_ends_alike(small, tmp_path, method):
+    module, kind, own = METHODS[method]
+    config = own | {"batch_size": 4, "num_steps": 2, "dtype": "float64"}
+    task = replace(task_of(tmp_path / "a", small[kind]), stop_requested=iter([False, True]).__next__)
+    with pytest.raises(TaskStopped):
+        run_task(module, config, task)
+    with recording_use() as used:
+        resumed = run_job(module, config | {"plain": True}, tmp_path / "a", **small[kind])
+    assert not used
+    whole = run_job(module, config, tmp_path / "b", **small[kind])
+    torch.testing.assert_close(weights(resumed), weights(whole))

@@ -14,6 +14,7 @@ import tokenmill
 from tokenmill import allowed_code
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, ContextLengthError, InputError
+from tokenmill.kernels.checking.fast_paths import job_scope, recording_use
 
 PROMPTS = ["The cat", "A", "Once upon a time"]
 TEMPLATE = "{% for each in messages %}{{ each.role[0] }}: {{ each.content }}\n{% endfor %}a:"
@@ -168,3 +169,12 @@ def test_an_evaluation_picks_the_choices_that_score_prefers(model, tmp_path, mon
     assert (row["benchmark"], row["model"], row["value"], row["num_items"]) == ("pets", "mine", 0.75, 4)
     assert Path(found.page).exists()
     assert tokenmill.open_run(found.run_dir).state == "complete"
+
+
+def test_plain_mode_gives_the_same_text_without_a_fast_path(folder, model, capsys):
+    expected = model.generate("The cat", max_new_tokens=6)
+    with job_scope(), recording_use() as used:
+        with tokenmill.load_model(folder, device="cpu", plain=True, compile=True) as plain:
+            assert plain.generate("The cat", max_new_tokens=6) == expected
+        assert "float32, plain mode" in capsys.readouterr().err
+    assert not used

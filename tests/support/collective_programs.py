@@ -114,15 +114,15 @@ class Counted:
         self.kinds: list[str] = []
 
     def __enter__(self) -> list[str]:
-        self._original: Any = vars(collectives)["_begin"]
+        self._original: Any = vars(collectives)["_launch"]
 
         def begin(kind: str, group: Group, call: Any) -> Any:
             if group.size > 1:
                 self.kinds.append(kind)
             return self._original(kind, group, call)
 
-        vars(collectives)["_begin"] = begin
+        vars(collectives)["_launch"] = begin
         return self.kinds
 
     def __exit__(self, *_: object) -> None:
-        vars(collectives)["_begin"] = self._original
+        vars(collectives)["_launch"] = self._original

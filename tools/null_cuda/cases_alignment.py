@@ -167,6 +167,7 @@ def run_steps(recipe: Recipe, sizes: TransformerConfig, name: str, *, num_steps:
     with _alone(sizes, task) as sessions, counting() as counts:
         jobs.run_task(job.entry, config, task)
     fit = sessions[0].fit
+    assert not (config.get("plain") and counts.triton + counts.graphs), "plain mode took a fast path"
     assert fit is not None
     assert str(fit) == estimates[name].summary, f"the job chose {fit}"
     work = f"{', '.join(map(str, fit.options().values()))}; {counts.reserved_bytes / 1e9:.1f} GB reserved"
@@ -193,6 +194,7 @@ _VARIANTS = (
     ("large", "sft", ("parallel={tp: 8, pp: 2}",)),
     ("sft", "sft", ("lora.rank=16",)),
     ("sft", "sft", ("triton=false",)),
+    ("sft", "sft", ("plain=true",)),
     ("sft", "sft", ("dtype=float32",)),
     ("sft", "sft", ("parallel.sharding=optimizer",)),
     ("maths", "policy", ("offload=true",)),
@@ -297,6 +299,7 @@ for _name in jobs.METHODS:
 for _name in _OTHER_MODELS:
     case(f"reward model, {_name}", mode="compute")(functools.partial(_same, "reward model", {}, _name))
 case("dpo without Triton", mode="compute")(functools.partial(_same, "dpo", {"triton": False}))
+case("grpo in plain mode", mode="compute")(functools.partial(_same, "grpo", {"plain": True}))
 case("grpo with offload", mode="compute")(functools.partial(_same, "grpo", {"offload": True}))
 case("sft in bfloat16", mode="compute")(functools.partial(_same, "sft", {"dtype": "bfloat16"}, "", 2e-2))
 

@@ -17,7 +17,7 @@ from null_cuda.replay import replay_rows
 
 from tokenmill import recipes, values
 from tokenmill.api.estimates import estimate_jobs
-from tokenmill.kernels.jit import triton_kernels
+from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
@@ -87,6 +87,8 @@ _VARIANTS: Mapping[str, tuple[str, dict[str, Any]]] = {
     "without Triton, 8B on 8, parameters": ("8B on 8, parameters", {"is_fused": False}),
     "without Triton, 8B on 8, selective": ("8B on 8, gradients, selective", {"is_fused": False}),
     "without Triton, 70B on 64, tp 2": ("70B on 64, tp 2", {"is_fused": False}),
+    "plain mode, 8B on 8, parameters": ("8B on 8, parameters", {"is_plain": True}),
+    "plain mode, 8B on 16, tp 2": ("8B on 16, tp 2, selective", {"is_plain": True}),
     "Muon, 8B on 8, parameters": ("8B on 8, parameters", {"optimizer": "muon"}),
     "Muon, 8B on 8, selective": ("8B on 8, gradients, selective", {"optimizer": "muon"}),
 }
@@ -127,7 +129,7 @@ def _memory(name: str) -> Rows:
     size, changes = _VARIANTS.get(name, (name, {}))
     model, world_size, rank, seq_len, options = _SIZES[size]
     layout = replace(_layout(preset(model, _VOCAB_SIZE), world_size, seq_len, options), **changes)
-    with triton_kernels(is_on=layout.is_fused), counting() as counts:
+    with job_scope(plain=layout.is_plain, triton=layout.is_fused), counting() as counts:
         _two_steps(layout, rank)
     planned = memory_of(layout)[layout.mesh.coordinate(rank)["pp"]].memory.total
     yield within_plan(f"{counts.reserved_bytes / 1e9:.1f} GB reserved", counts.peak_bytes, planned)

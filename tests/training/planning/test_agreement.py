@@ -86,6 +86,12 @@ def test_plan_and_trainer_choose_the_same(plan, start, caplog, gpu, reserved_byt
         assert caplog.messages[-1].endswith(f"take {total:.1f} GiB, of {limit:.1f} available"), case
 
 
+def test_plan_and_trainer_allow_for_plain_mode_alike(plan, start):
+    config = config_of("llama-8b", plain=True)
+    planned = ParallelConfig(**plan(config, 8)["config"]["parallel"])
+    assert start(config, 8) == planned != start(config_of("llama-8b"), 8)
+
+
 def test_without_triton_a_smaller_layout_is_chosen(start):
     config = config_of("llama-8b")
     without = start(replace(config, triton=False), 8)

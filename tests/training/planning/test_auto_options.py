@@ -9,7 +9,7 @@ from training_programs import changed
 from training_runs import Inputs, files, one
 
 from tokenmill import checkpoint
-from tokenmill.kernels import jit
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, TRITON_PATHS, off_now
 from tokenmill.training.learner import Learner
 
 
@@ -38,12 +38,15 @@ def test_a_resumed_or_branched_training_keeps_its_dtype(tmp_path: Path, inputs: 
         assert dtypes(tmp_path / start, 7) == (dtype, getattr(torch, dtype))
 
 
-def test_triton_can_be_turned_off_between_attempts(
-    tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("option", "off"), [({"triton": False}, TRITON_PATHS), ({"plain": True}, FAST_PATHS)]
+)
+def test_fast_paths_can_be_turned_off_between_attempts(
+    option, off, tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     learn, seen = Learner.learn, []
-    monkeypatch.setattr(Learner, "learn", lambda *a, **k: seen.append(jit._switch.is_on) or learn(*a, **k))
+    monkeypatch.setattr(Learner, "learn", lambda *a, **k: seen.append(off_now()) or learn(*a, **k))
     one(tmp_path, inputs, stop_after=2)
-    one(tmp_path, inputs, changed(triton=False))
-    assert seen == [True] * 2 + [False] * 4
-    assert jit._switch.is_on
+    one(tmp_path, inputs, changed(**option))
+    assert seen == [set()] * 2 + [set(off)] * 4
+    assert not off_now()
