@@ -9,6 +9,7 @@ beforehand and then summed, so neither ranks nor microbatches change the gradien
 import contextlib
 import functools
 import itertools
+import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -17,8 +18,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from tokenmill import storage
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Example
+from tokenmill.alignment.first_step import shorten
 from tokenmill.alignment.lora import FrozenLinear
 from tokenmill.alignment.microbatches import (
     Microbatch,
@@ -34,6 +37,7 @@ from tokenmill.alignment.weights import Role, load_chunk
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.attention import Spans
+from tokenmill.kernels.checking.verdicts import CheckVerdict
 from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.log_probabilities import log_probabilities
 from tokenmill.models.rope import all_tables
@@ -47,6 +51,10 @@ from tokenmill.parallel.devices import choose_dtype, dtype_name, takes_gpu_paths
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import forward_only
 from tokenmill.parallel.tensor_parallel import enter
+from tokenmill.training.first_step.check import check_workload
+from tokenmill.training.first_step.job import JobCheck
+from tokenmill.training.first_step.passes import Workload
+from tokenmill.training.first_step.sketches import LOSS, Sketches
 from tokenmill.training.parallel_config import check
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.values import plain
@@ -88,6 +96,7 @@ class ExampleModel(ParallelModel):
         source: the checkpoint.
         state: that of the checkpoint, with the sizes of this model.
         cache_tokens: limit of the KV cache when it samples; 0: the engine's default.
+        checks: the job's first-step checks, which then precede this model's first passes.
         num_learnt_tokens: tokens of all ranks' backward passes so far.
     """
 
@@ -100,6 +109,7 @@ class ExampleModel(ParallelModel):
         default = GPU_MICROBATCH_TOKENS[0] if world.device.type == "cuda" else CPU_MICROBATCH_TOKENS
         self._capacity = options.microbatch_tokens or default
         self.cache_tokens = 0
+        self.checks: JobCheck | None = None
         self.num_learnt_tokens = 0
         self._packing, self._unit = packing_of(config, parallel)
         check(parallel, config, seq_len=self._unit, num_microbatches=())
@@ -145,14 +155,21 @@ class ExampleModel(ParallelModel):
                 found[name].append(value.detach().double())
             return terms["loss"]
 
-        is_fused = isinstance(loss, MeanLikelihood) and self.role.temperature == 1
-        is_fused &= not self.config.logit_soft_cap  # which would take twice the memory there
-        self._passes(examples, add, learn=learn, is_fused=is_fused and takes_gpu_paths(self.device))
+        self._passes(examples, add, learn=learn, is_fused=self._fuses(loss))
         totals: dict[str, float] = defaultdict(float)
         sums = {name: torch.stack(each).sum()[None] for name, each in found.items()}
         for name, [total] in self._gathered(sums):
             totals[name] += total
         return dict(totals)
+
+    def check(self, examples: Sequence[Example], loss: Loss, *, learn: bool = True) -> CheckVerdict:
+        """Return ``check_workload`` for the first microbatch of ``run`` with these arguments."""
+        return check_workload(self._build_workload(examples, 1, learn=learn, is_fused=self._fuses(loss)))
+
+    def _fuses(self, loss: Loss) -> bool:
+        is_fused = isinstance(loss, MeanLikelihood) and self.role.temperature == 1
+        is_fused &= not self.config.logit_soft_cap  # which would take twice the memory there
+        return is_fused and takes_gpu_paths(self.device)
 
     def learn_each(
         self, examples: Sequence[Example], loss: Callable[[int, Tensor], Terms]
@@ -214,12 +231,76 @@ class ExampleModel(ParallelModel):
         learn: bool,
         is_fused: bool = False,
     ) -> None:
+        if self.checks is not None:
+            self._check_once(self.checks, examples, learn=learn, is_fused=is_fused)
+        sizes, members = self._divide(examples)
+        if not learn:
+            self._run_microbatches(examples, members, loss, learn=False, is_fused=is_fused)
+            return
+        self.num_learnt_tokens += sum(sizes)
+        # Only these passes are compared between ranks: sampling and rewards take uneven time by nature.
+        with self.layout.everyone.own_time.working(sum(sizes[each] for part in members for each in part)):
+            self._run_microbatches(examples, members, loss, learn=True, is_fused=is_fused)
+        finish_step(self.buckets)
+
+    def _check_once(
+        self, checks: JobCheck, examples: Sequence[Example], *, learn: bool, is_fused: bool
+    ) -> None:
+        """Check the first passes of each kind; those that learn include those that only score."""
+        name = f"{self.role.head}-{zlib.crc32(storage.dump_json(self.state.model)):08x}"
+        if learn or not checks.is_done(f"learning-{name}"):
+            build = functools.partial(self._build_workload, examples, learn=learn, is_fused=is_fused)
+            subject = f"learning-{name}" if learn else f"scoring-{name}"
+            checks.check(subject, self, lambda divisor: contextlib.nullcontext(build(divisor)))
+
+    def _build_workload(
+        self, examples: Sequence[Example], divisor: int, *, learn: bool, is_fused: bool
+    ) -> Workload:
+        """Return this rank's first microbatch with the mean output as its loss.
+
+        The method's own loss may have no gradient, as when all advantages are zero.
+        """
+        _, members = self._divide(examples)
+        own = [shorten(examples[number], divisor) for number in members[0]]
+        num_scored = max(1, sum(answer.num_scored for each in own for answer in each.answers))
+
+        def run(sketches: Sketches, count: int) -> None:
+            found: dict[int, Tensor] = {}
+
+            def loss(number: int, outputs: Sequence[Tensor]) -> Tensor:
+                joined = torch.cat([each.reshape(-1) for each in outputs])
+                found.setdefault(number, joined.detach())
+                return -joined.sum() / num_scored
+
+            self._run_microbatches(own, [range(len(own))] * count, loss, learn=learn, is_fused=is_fused)
+            if learn:
+                finish_step(self.buckets)
+            if found:
+                outputs_t = torch.cat(list(found.values()))
+                sketches.add_scalars(LOSS, -outputs_t.sum() / num_scored)
+                if not is_fused:
+                    sketches.add_scalars("the model's output", outputs_t)
+
+        return Workload(model=self, run=run, learns=learn, accumulates=len(members) > 1)
+
+    def _divide(self, examples: Sequence[Example]) -> tuple[list[int], list[list[int]]]:
+        """Return the tokens of every example, and which of them are in each of this rank's microbatches."""
         dp, sizes = self.layout.dp, [num_tokens(example, self._packing) for example in examples]
         is_limit = self.device.type == "cuda"  # its memory is planned for the capacity
         if is_limit and self._packing == "rows":
             sizes = padded_sizes(examples)
         multiple = dp.size * self.num_evaluated(1)
-        members = balanced(sizes, self._capacity, multiple, is_limit=is_limit)[dp.rank :: dp.size]
+        return sizes, balanced(sizes, self._capacity, multiple, is_limit=is_limit)[dp.rank :: dp.size]
+
+    def _run_microbatches(
+        self,
+        examples: Sequence[Example],
+        members: Sequence[Sequence[int]],
+        loss: Callable[[int, Sequence[Tensor]], Tensor],
+        *,
+        learn: bool,
+        is_fused: bool,
+    ) -> None:
         batches = self._microbatches([[examples[number] for number in numbers] for numbers in members])
 
         def forward(chunk: Transformer, received: Tensor | None, place: int) -> Tensor:
@@ -241,16 +322,9 @@ class ExampleModel(ParallelModel):
 
         schedule = self._parallel.schedule(len(batches))
         passes = [functools.partial(forward, chunk) for chunk in self.chunks]
-        if not learn:
-            self.run_schedule(forward_only(schedule), passes)
-            return
-        for buckets in self.buckets:
+        for buckets in self.buckets if learn else ():
             buckets.start_step()
-        self.num_learnt_tokens += sum(sizes)
-        # Only these passes are compared between ranks: sampling and rewards take uneven time by nature.
-        with self.layout.everyone.own_time.working(sum(sizes[each] for part in members for each in part)):
-            self.run_schedule(schedule, passes)
-        finish_step(self.buckets)
+        self.run_schedule(schedule if learn else forward_only(schedule), passes)
 
     def _microbatches(self, parts: Sequence[Sequence[Example]]) -> list[Microbatch]:
         """Microbatches of this rank; those of a pipeline have one shape."""

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from tokenmill import checkpoint, storage
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Examples, Kind, max_tokens_of
+from tokenmill.alignment.first_step import open_checks
 from tokenmill.alignment.lora import with_default_layers
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.new_tokens import check_new_rows
@@ -26,6 +27,7 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.compute_settings import compute_settings
+from tokenmill.training.first_step.job import JobCheck
 from tokenmill.training.gang import connect
 from tokenmill.training.planning.fitting import usable_bytes
 from tokenmill.training.planning.job_start import GpuLimits, gather_gpu_limits, record_options
@@ -46,6 +48,8 @@ class Session:
     tokenizer: Tokenizer
     fit: Fit | None = None
     """The plan of a GPU's memory."""
+    checks: JobCheck | None = None
+    """The first-step checks of its models, if they are due."""
 
     def examples(self, split: str, *kinds: Kind) -> Examples:
         """A split of the input ``examples``; raises what ``Examples`` raises."""
@@ -86,6 +90,7 @@ class Session:
         options = replace(self.options, nf4=False) if gives_rewards else self.options
         model = ExampleModel(source, self.world, options, self._with_layers(role, source))
         model.cache_tokens = self.fit.setup.cache_tokens if self.fit else 0
+        model.checks = self.checks
         return model
 
     def _with_layers(self, role: Role, source: checkpoint.Checkpoint) -> Role:
@@ -156,7 +161,8 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
         if fit is not None:
             task.log.info("%s", fit)
             chosen |= {"microbatch_tokens": fit.setup.microbatch_tokens, "parallel": fit.setup.parallel}
-        yield Session(replace(options, **chosen), task, world, tokenizer, fit)
+        options = replace(options, **chosen)
+        yield Session(options, task, world, tokenizer, fit, open_checks(options, task, world, fit))
 
 
 def _fit(options: ModelOptions, task: Task, world: World, gpus: GpuLimits) -> Fit:

@@ -34,6 +34,7 @@ EventKind = Literal[
     "checkpoint_skipped",
     "code_changed",
     "no_heldout",
+    "first_step_check",
     "tracker_outage",
     "obstacle",
     "worker_lost",

@@ -13,8 +13,10 @@ router; MegaBlocks (arXiv:2211.15841), no drops; DeepSeek-V3 (arXiv:2412.19437),
 bias and per sequence. Balance per batch is left out: it would depend on how ranks divide a batch.
 """
 
+import contextlib
 import functools
 import math
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -57,6 +59,7 @@ class Router(nn.Module):
         score_bias: [E], added to the logits, in models whose router has a bias.
         gate_scales: [E], factors of the gates, in models that have them.
         exact: buffers that stay in at least float32.
+        pinned: within ``pinned_routing``, the choice of the first call once it is made; else None.
     """
 
     bias: Tensor
@@ -76,6 +79,7 @@ class Router(nn.Module):
         if self.gate_scales is not None:
             self.placements["gate_scales"] = replicated_in_region((config.num_experts,), layout)
         self.register_buffer("bias", torch.zeros(config.num_experts))
+        self.pinned: list[Tensor] | None = None
 
     def forward(self, x_bsh: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Return gates [T, k], experts [T, k] int64, and the scalar auxiliary loss."""
@@ -87,6 +91,10 @@ class Router(nn.Module):
         scores_bse = logits_bse.softmax(dim=-1) if config.score == "softmax" else logits_bse.sigmoid()
         with torch.no_grad():
             chosen_bsk = self._top_experts(scores_bse + self.bias)
+        if self.pinned:
+            [chosen_bsk] = self.pinned
+        elif self.pinned is not None:
+            self.pinned.append(chosen_bsk)
         gates_bsk = scores_bse.gather(-1, chosen_bsk)
         if config.normalise_gates:
             gates_bsk = gates_bsk / gates_bsk.sum(dim=-1, keepdim=True)
@@ -132,6 +140,22 @@ class Router(nn.Module):
         seq_len = scores_bse.shape[1] * group.size
         load_be = hits_be * num_experts / (config.num_active * seq_len)
         return (load_be * share_bse.sum(dim=1)).sum()
+
+
+@contextlib.contextmanager
+def pinned_routing(modules: Iterable[nn.Module]) -> Iterator[None]:
+    """Let every router in some modules repeat its first choice, for passes over the same tokens.
+
+    Rounding would send some tokens to other experts, and their results could not be compared.
+    """
+    routers = [each for module in modules for each in module.modules() if isinstance(each, Router)]
+    for router in routers:
+        router.pinned = []
+    try:
+        yield
+    finally:
+        for router in routers:
+            router.pinned = None
 
 
 class Experts(nn.Module):

@@ -239,6 +239,10 @@ class Learner:
         means = all_reduce(self.objective.totals, self.model.layout.everyone) / num_valid
         return dict(zip(self.objective.names, means.tolist(), strict=True))
 
+    def read_first_microbatch(self, step: int) -> Batch:
+        """Return the whole sequences of this rank's first microbatch of a step."""
+        return self._loader.batch(self._sample_indices(step)[0])
+
     def _batches(self, step: int) -> list[Batch]:
         """Return this rank's microbatches of a step, and start to prefetch those of the next."""
         wanted = self._sample_indices(step)

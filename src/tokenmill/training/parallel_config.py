@@ -1,7 +1,7 @@
 """Parallelism options and their divisibility checks. Does not import torch."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from tokenmill.errors import ConfigError
@@ -126,6 +126,10 @@ class ParallelConfig:
     def sharding_on(self, mesh: Mesh) -> ShardingKind:
         """``sharding_kind`` on a grid of ranks: none if a group has one rank."""
         return self.sharding_kind if self.shard_size(mesh) > 1 else "none"
+
+    def fully_recomputed(self) -> "ParallelConfig":
+        """Return these options with full recomputation of every block."""
+        return replace(self, recompute="full", recompute_layers=0)
 
     def mesh(self, world_size: int) -> Mesh:
         """The grid of ranks; raises ConfigError if the ranks do not fill it, or the sharding groups."""

@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import weakref
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -112,16 +112,13 @@ class ParallelModel:
         self._groups = ShardGroups.of(world, self.layout, size)
         self.chunks = [self._build(chunk, dtype, seed) for chunk in chunks]
         self._microbatch_size, self._seq_len = microbatch_size, seq_len
-        positions = torch.arange(seq_len, device=self.device)[None]
-        if self.layout.cp.size > 1:
-            positions = local_positions(seq_len, self.layout.cp, self.layout.context_order).view(1, -1)
-        self._rope = all_tables(config, positions, dtype, torch.full_like(positions, seq_len))
         lanes: LaneGroups = (
             lane_groups(world, parallel.chunks_per_rank)
             if world.device.type == "cuda" and parallel.pp > 1
             else {}
         )
         self._pipeline = Pipeline(self.layout.pp, self._boundary(dtype), groups=lanes)
+        self.set_seq_len(seq_len)
         self._schedules: dict[int, PipelineSchedule] = {}
         self._through = self._block_runner()
         self._resident = [self._resident_weights(chunk) for chunk in self.chunks]
@@ -204,6 +201,40 @@ class ParallelModel:
     def device(self) -> torch.device:
         """Device of this rank."""
         return self.layout.everyone.device
+
+    @property
+    def gathers_updates(self) -> bool:
+        """Whether this rank holds whole parameters, of which it updates only some rows."""
+        return any(self._resident)
+
+    def set_seq_len(self, seq_len: int) -> None:
+        """Take sequences of this length from now on; the layout must divide it."""
+        self._seq_len = seq_len
+        positions = torch.arange(seq_len, device=self.device)[None]
+        if self.layout.cp.size > 1:
+            positions = local_positions(seq_len, self.layout.cp, self.layout.context_order).view(1, -1)
+        self._rope = all_tables(self.config, positions, self.dtype, torch.full_like(positions, seq_len))
+        self._pipeline.boundary = self._boundary(self.dtype)
+
+    def recompute_all(self) -> bool:
+        """Recompute every block in full from now on; return False if that was so already."""
+        before = self._parallel
+        self._parallel = before.fully_recomputed()
+        self._through = self._block_runner()
+        return self._parallel != before
+
+    @contextlib.contextmanager
+    def wrapping_blocks(self, wrapper: Callable[..., Tensor], *, recomputes: bool) -> Iterator[None]:
+        """For a while, call blocks through a function, which first gets the usual ``BlockWrapper`` or None.
+
+        With ``recomputes`` it gets that of full recomputation.
+        """
+        before = self._through
+        self._through = functools.partial(wrapper, block_runner("full") if recomputes else before)
+        try:
+            yield
+        finally:
+            self._through = before
 
     def initialise(self, seed: int) -> None:
         """Draw this rank's part of the weights, which are the same in every layout."""

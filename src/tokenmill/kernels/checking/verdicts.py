@@ -18,7 +18,7 @@ from typing import Any, Literal
 import torch
 
 from tokenmill import storage
-from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, off_now
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, in_plain_mode, off_now
 from tokenmill.kernels.libraries.checks import is_assumed_passed
 
 __all__: list[str] = []
@@ -61,7 +61,7 @@ class CheckVerdict:
 
 def is_check_due(device: torch.device) -> bool:
     """Return whether a job on this device has anything to check: it is a GPU, and not in plain mode."""
-    if set(FAST_PATHS) <= set(off_now()):
+    if in_plain_mode():
         return False
     return bool(_switch.is_forced) or (device.type == "cuda" and not is_assumed_passed())
 

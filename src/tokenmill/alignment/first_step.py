@@ -1,0 +1,51 @@
+"""What the first-step check needs of an alignment job: plain mode's memory, and shorter examples."""
+
+import functools
+from dataclasses import replace
+
+from tokenmill import values
+from tokenmill.alignment.configs import ModelOptions
+from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.planning.fit import Fit
+from tokenmill.alignment.planning.memory import peaks_of
+from tokenmill.executors.job import Task
+from tokenmill.kernels.checking.verdicts import is_check_due
+from tokenmill.parallel.collectives import World
+from tokenmill.training.first_step.job import JobCheck
+from tokenmill.training.planning.fitting import MAX_SHARE
+
+__all__: list[str] = []
+
+
+def open_checks(options: ModelOptions, task: Task, world: World, fit: Fit | None) -> JobCheck | None:
+    """Return the checks of a job whose options are all chosen; None if none are due. A collective."""
+    if not (options.check_first_step and is_check_due(world.device)):
+        return None
+    setup = [values.plain(options.parallel), options.microbatch_tokens, options.dtype]
+    return JobCheck(task, world.everyone, setup, functools.partial(_fits_plain, fit))
+
+
+def _fits_plain(fit: Fit | None, divisor: int, recomputes: bool) -> bool:
+    """Return ``FitsPlain`` for a job with this plan; a job on CPUs has none."""
+    if fit is None:
+        return True
+    setup = fit.setup
+    plain = replace(
+        setup,
+        is_fused=False,
+        is_plain=True,
+        parallel=setup.parallel.fully_recomputed() if recomputes else setup.parallel,
+        work=replace(setup.work, max_new_tokens=-(-setup.work.max_new_tokens // divisor)),
+        max_tokens=-(-setup.max_tokens // divisor),
+        microbatch_tokens=-(-setup.microbatch_tokens // divisor),
+    )
+    limit = max(MAX_SHARE * fit.limit_bytes, fit.peak.total)
+    return all(peak.total <= limit for phase, peak in peaks_of(plain).items() if phase != "sampling")
+
+
+def shorten(example: Example, divisor: int) -> Example:
+    """Return the end of an example's prompt and the start of its answers, all tokens of which are scored."""
+    if divisor == 1:
+        return example
+    answers = [Answer(answer.ids[: max(1, len(answer.ids) // divisor)]) for answer in example.answers]
+    return Example(example.prompt[-max(1, len(example.prompt) // divisor) :], answers)

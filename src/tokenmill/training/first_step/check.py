@@ -1,0 +1,158 @@
+"""The comparison of a model's passes with plain mode.
+
+    plain mode ──► as configured ──► within the dtype's tolerance? ──► passed
+                                     └► plain mode with noise: does this model amplify rounding so much?
+                                        └► no: search for the faulty fast paths
+
+All ranks see the same deviations, so they run the same passes and reach the same verdict.
+"""
+
+import contextlib
+import gc
+import math
+from collections import defaultdict
+from collections.abc import Callable
+
+import torch
+
+from tokenmill.errors import TokenmillError
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, off_now, recording_use, turned_off
+from tokenmill.kernels.checking.search import find_faulty
+from tokenmill.kernels.checking.tolerance import rounding_unit, tolerance
+from tokenmill.kernels.checking.verdicts import CheckVerdict
+from tokenmill.parallel.collectives import gather_objects
+from tokenmill.training.first_step.passes import Workload, batch_workload, comparable_passes, run_pass
+from tokenmill.training.first_step.sketches import LOSS, Reference, Sketches, kind_of
+from tokenmill.training.loader import Batch
+from tokenmill.training.parallel_model import ParallelModel
+
+__all__: list[str] = []
+
+AroundPass = Callable[[], contextlib.AbstractContextManager[object]]
+"""Returns the context of one pass, in which a job reports progress and records errors."""
+
+_NOISE_MARGIN = 3.0
+"""A deviation counts as rounding up to this multiple of what noise of a rounding's size does."""
+_MAX_NOISE_PASSES = 3  # one draw can be small by chance, above all for a parameter of few values
+_MAX_ERROR_CHARACTERS = 300
+
+
+def check_batch(model: ParallelModel, batch: Batch) -> CheckVerdict:
+    """Return ``check_workload`` for pretraining on this rank's slice of a microbatch."""
+    return check_workload(batch_workload(model, batch))
+
+
+def check_workload(work: Workload, around_pass: AroundPass = contextlib.nullcontext) -> CheckVerdict:
+    """Compare a microbatch with plain mode, on any device. A collective.
+
+    It turns nothing off, and of the model it changes only the gradients. An error in a pass becomes a part of
+    the verdict if there is one rank. With more it is raised, since the others wait in some collective.
+    """
+    with comparable_passes(work):
+        return _Comparison(work, around_pass).judge()
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an error as a part of one sentence."""
+    return f"{type(error).__name__}: {' '.join(str(error).split())[:_MAX_ERROR_CHARACTERS].rstrip('.')}"
+
+
+class _Comparison:
+    """The passes of one check."""
+
+    def __init__(self, work: Workload, around_pass: AroundPass) -> None:
+        self._work = work
+        self._around_pass = around_pass
+        self._everyone = work.model.layout.everyone
+        self._count = 2 if work.learns and work.accumulates else 1
+        self._unit = rounding_unit(work.model.dtype)
+        limit = tolerance(work.model.dtype, work.model.config.num_layers)
+        # The roundings of the tokens average out in the loss.
+        self._limits = defaultdict(lambda: limit, {LOSS: self._unit})
+        self._error = ""
+        self._is_out_of_memory = False
+
+    def judge(self) -> CheckVerdict:
+        expected = self._run_plain()
+        if expected is None:
+            return CheckVerdict(outcome="unchecked", detail=f"plain mode raised {self._error}")
+        reference = Reference(expected, self._everyone, self._unit)
+        name, excess = self._find_worst(reference.measure_deviations(expected))
+        if math.isinf(excess):
+            return CheckVerdict(outcome="unchecked", detail=f"{name} is not finite even in plain mode")
+        with recording_use() as local:
+            found = self._run(self._count, recomputes=False)
+        if self._is_out_of_memory:
+            return CheckVerdict(outcome="unchecked", detail=f"the pass raised {self._error}")
+        by_rank = gather_objects(sorted(local), self._everyone)
+        used = tuple(path for path in FAST_PATHS if any(path in each for each in by_rank))
+        excess, detail = self._compare(reference, found)
+        if excess <= 1:
+            return CheckVerdict(outcome="passed", used=used, detail=detail, excess=excess)
+        faulty = find_faulty(lambda: self._measure(reference), used, excess)
+        remaining: tuple[FastPath, ...] = tuple(path for path in FAST_PATHS if path not in off_now())
+        return CheckVerdict(
+            outcome="faulty" if faulty else "unexplained",
+            off=faulty or remaining,
+            used=used,
+            detail=detail,
+            excess=excess if math.isfinite(excess) else None,
+        )
+
+    def _compare(self, reference: Reference, found: Sketches | None) -> tuple[float, str]:
+        """Return the largest deviation in multiples of its limit, and its description."""
+        if found is None:
+            detail = f"the pass raised {self._error}"
+            self._widen_limits(reference, None)
+            return math.inf, detail
+        deviations = reference.measure_deviations(found)
+        self._widen_limits(reference, deviations)
+        name, excess = self._find_worst(deviations)
+        place = reference.locate(name, found)
+        if math.isinf(excess):
+            return excess, f"{place} is not finite, unlike in plain mode"
+        sizes = f"by {deviations[name]:.2g}, and rounding explains {self._limits[kind_of(name)]:.2g}"
+        return excess, f"{place} differs from plain mode {sizes}"
+
+    def _widen_limits(self, reference: Reference, deviations: dict[str, float] | None) -> None:
+        """Measure how far this model amplifies rounding, for as long as some deviation is unexplained."""
+        for seed in range(1, _MAX_NOISE_PASSES + 1):
+            if deviations is not None and self._find_worst(deviations)[1] <= 1:
+                return
+            noisy = self._run_plain(seed)
+            for name, noise in reference.measure_deviations(noisy).items() if noisy else ():
+                if math.isfinite(noise):
+                    self._limits[kind_of(name)] = max(self._limits[kind_of(name)], _NOISE_MARGIN * noise)
+
+    def _find_worst(self, deviations: dict[str, float]) -> tuple[str, float]:
+        excesses = {name: deviation / self._limits[kind_of(name)] for name, deviation in deviations.items()}
+        return max(excesses.items(), key=lambda item: item[1])
+
+    def _measure(self, reference: Reference) -> float:
+        found = self._run(self._count, recomputes=True)
+        return math.inf if found is None else self._find_worst(reference.measure_deviations(found))[1]
+
+    def _run_plain(self, noise_seed: int = 0) -> Sketches | None:
+        with turned_off(FAST_PATHS):  # its activations are larger than those that the job was planned for
+            return self._run(1, recomputes=True, noise_seed=noise_seed)
+
+    def _run(self, count: int, *, recomputes: bool, noise_seed: int = 0) -> Sketches | None:
+        """Return the sketches of a pass; None after an error from which a single rank can go on."""
+        model = self._work.model
+        found = None
+        try:
+            with self._around_pass():
+                found = run_pass(self._work, count=count, recomputes=recomputes, noise_seed=noise_seed)
+        except Exception as error:  # whatever a kernel or its compiler raises
+            if self._everyone.size > 1 or isinstance(error, TokenmillError):
+                raise
+            self._error = describe_error(error)
+            self._is_out_of_memory = isinstance(error, torch.OutOfMemoryError)
+        if found is None:
+            for chunk in model.chunks:
+                chunk.zero_grad()
+            gc.collect()  # the frames of the error hold activations
+        if model.device.type == "cuda":
+            torch.cuda.synchronize(model.device)  # raises again if the error has ended CUDA's context
+            torch.cuda.empty_cache()  # the next pass has other sizes, and would find fragments
+        return found

@@ -1,0 +1,150 @@
+"""The first-step check within a job: its memory, its warning, and what a restart remembers."""
+
+import contextlib
+import functools
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict
+from typing import Any
+
+import torch
+
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.job import Task
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, in_plain_mode, is_off, turn_off
+from tokenmill.kernels.checking.verdicts import (
+    CheckVerdict,
+    device_model,
+    read_verdicts,
+    verdicts_url,
+    write_verdict,
+)
+from tokenmill.kernels.jit import reporting_compilations
+from tokenmill.parallel.collectives import Group, gather_objects
+from tokenmill.training.first_step.check import check_workload, describe_error
+from tokenmill.training.first_step.passes import Workload
+from tokenmill.training.parallel_model import ParallelModel
+
+__all__: list[str] = []
+
+FitsPlain = Callable[[int, bool], bool]
+"""Whether plain mode fits, given a divisor of the sequences' length and whether all blocks are recomputed."""
+OpenWorkload = Callable[[int], contextlib.AbstractContextManager[Workload]]
+"""Divisor of the sequences' length -> the context in which there is such a microbatch."""
+
+_DIVISORS = (1, 2, 4, 8, 16)
+_SAVE_NO_MEMORY = ("rope", "flash_library", "batched_collectives", "overlap")
+_PATH_OF_MODULE: Mapping[str, FastPath] = {
+    **{f"tokenmill.kernels.{name}": name for name in FAST_PATHS if name != "attention"},
+    "tokenmill.kernels.flash": "attention",
+    "tokenmill.kernels.packed_triton": "quantized_matmul",
+    "tokenmill.kernels.matmuls.fp8": "fp8_cast",
+    "tokenmill.kernels.matmuls.wide": "wide_matmul",
+    "tokenmill.kernels.libraries.flash_versions": "flash_library",
+    "tokenmill.parallel.linear": "fused_accumulation",
+    "fla": "fla",
+    "torch._dynamo": "compile",
+    "torch._inductor": "compile",
+}
+"""Module or package -> the fast path that is suspected of an error in it."""
+
+
+class JobCheck:
+    """The checks of one attempt, which begins by turning off what earlier ones have. All ranks call it alike.
+
+    Args:
+        task: this rank.
+        everyone: all ranks.
+        setup: plain values for the options that select kernels and may differ between attempts.
+        fits: the prediction of plain mode's memory.
+    """
+
+    def __init__(self, task: Task, everyone: Group, setup: Any, fits: FitsPlain) -> None:
+        self._task = task
+        self._everyone = everyone
+        self._fits = functools.cache(fits)
+        self._num_passes = 0
+        gpus = sorted(gather_objects(device_model(everyone.device), everyone))
+        local = None
+        if everyone.rank == 0:  # nodes see a new file at different times
+            url = verdicts_url(task.progress_url, everyone.device, [gpus, setup])
+            local = url, {subject: asdict(each) for subject, each in read_verdicts(url).items()}
+        self._url, stored = gather_objects(local, everyone)[0] or ("", {})
+        self._verdicts: dict[str, CheckVerdict] = {}
+        for subject, fields in stored.items():
+            self._apply(subject, CheckVerdict(**fields), "as found earlier, ")
+
+    def is_done(self, subject: str) -> bool:
+        """Return whether this attempt or an earlier one has a verdict on a subject."""
+        return subject in self._verdicts
+
+    def check(self, subject: str, model: ParallelModel, open_workload: OpenWorkload) -> None:
+        """Check a subject unless that is done, and let the model fit its memory without what is off."""
+        if not self.is_done(subject):
+            verdict = self._judge(subject, open_workload)
+            if self._everyone.rank == 0:
+                write_verdict(self._url, subject, verdict)
+            self._apply(subject, verdict)
+            if model.device.type == "cuda":  # the metrics have the peak of the job's own steps
+                torch.cuda.reset_peak_memory_stats(model.device)
+        off = {name for verdict in self._verdicts.values() for name in verdict.off}
+        learns = any(buckets.rows for buckets in model.buckets)
+        if off.difference(_SAVE_NO_MEMORY) and not self._fits(1, False) and model.recompute_all() and learns:
+            self._task.log.warning("every block is now recomputed, since torch's operations need more memory")
+
+    def _judge(self, subject: str, open_workload: OpenWorkload) -> CheckVerdict:
+        divisor = next((each for each in _DIVISORS if self._fits(each, True)), 0)
+        if not divisor:
+            return CheckVerdict(outcome="unchecked", detail="plain mode would not fit into the GPU's memory")
+        if divisor > 1:
+            self._task.log.info("the first-step check takes 1/%d of each sequence, to fit in memory", divisor)
+        with open_workload(divisor) as work:
+            return check_workload(work, functools.partial(self._watching_pass, subject))
+
+    def _apply(self, subject: str, verdict: CheckVerdict, prefix: str = "") -> None:
+        self._verdicts[subject] = verdict
+        turn_off(verdict.off)
+        text = prefix + verdict.describe()
+        if verdict.outcome == "passed":
+            self._task.log.info("%s", text)
+        elif self._everyone.rank == 0:
+            key = f"{self._url.rpartition('/jobs/')[2]}/{subject}"
+            self._task.alert("first_step_check", text, key=key, outcome=verdict.outcome, off=verdict.off)
+            self._task.report.note(f"First-step check of {self._task.job.name}", text, kind="warning")
+        else:
+            self._task.log.warning("%s", text)
+
+    @contextlib.contextmanager
+    def _watching_pass(self, subject: str) -> Iterator[None]:
+        # Any pass may compile, so each is a kind of its own, of which the watchdog expects no duration.
+        self._num_passes += 1
+        name = f"pass {self._num_passes} of the first-step check"
+        try:
+            with self._task.doing(name, name), reporting_compilations(lambda: self._task.tell(name)):
+                yield
+        except Exception as error:
+            if self._everyone.size > 1 and not isinstance(error, TokenmillError):
+                self._spare_next_attempt(subject, error)
+            raise
+
+    def _spare_next_attempt(self, subject: str, error: Exception) -> None:
+        """Store what the next attempt must leave out, so that it does not end with the same error."""
+        detail = f"a pass on rank {self._everyone.rank} raised {describe_error(error)}"
+        if isinstance(error, torch.OutOfMemoryError) or in_plain_mode():
+            write_verdict(self._url, subject, CheckVerdict(outcome="unchecked", detail=detail))
+        elif suspect := _find_suspect(error):  # the subject stays open, so the other fast paths get checked
+            write_verdict(self._url, suspect, CheckVerdict(outcome="faulty", off=(suspect,), detail=detail))
+        else:
+            error.add_note(f"To rule out all fast paths, set the option plain of {self._task.job.name}.")
+
+
+def _find_suspect(error: Exception) -> FastPath | None:
+    """Return the innermost fast path in an error's traceback that is still on."""
+    for frame, _ in reversed(list(traceback.walk_tb(error.__traceback__))):
+        module = f"{frame.f_globals.get('__name__')}."
+        if module == "torch._dynamo.eval_frame.":  # torch wraps recomputation in it, compiled or not
+            continue
+        for prefix, name in _PATH_OF_MODULE.items():
+            if module.startswith(f"{prefix}.") and not is_off(name):
+                return name
+    return None

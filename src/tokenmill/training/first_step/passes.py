@@ -1,0 +1,166 @@
+"""Passes of one microbatch that are sketched block by block, and leave the model as it was."""
+
+import contextlib
+import functools
+import math
+import zlib
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+
+import torch
+from torch import Tensor, nn
+
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, is_off, turned_off
+from tokenmill.kernels.checking.tolerance import rounding_unit
+from tokenmill.kernels.random_normal import fill_normal
+from tokenmill.models.attention import ForwardContext
+from tokenmill.models.experts import pinned_routing
+from tokenmill.models.transformer import BlockWrapper
+from tokenmill.parallel.data_parallel import finish_step
+from tokenmill.parallel.layout import Placement
+from tokenmill.training.first_step.sketches import LOSS, Sketches
+from tokenmill.training.loader import Batch
+from tokenmill.training.parallel_model import ParallelModel
+
+__all__: list[str] = []
+
+_FILL_DEVIATION = 0.01  # about that of initial weights
+_NOISE_UNITS = 0.5  # the largest error of one rounding
+
+
+@dataclass(frozen=True, kw_only=True)
+class Workload:
+    """A model and a microbatch."""
+
+    model: ParallelModel
+    run: Callable[[Sketches, int], None]
+    """Computes so many copies of the microbatch, and adds the loss. Their gradients add up in the buckets."""
+    learns: bool = True
+    """There is a backward pass."""
+    accumulates: bool = True
+    """A step has several microbatches, so the check must see a gradient being added to another."""
+
+
+def batch_workload(
+    model: ParallelModel, batch: Batch, *, z_loss: float = 0.0, accumulates: bool = True
+) -> Workload:
+    """Return the workload of pretraining on this rank's slice of a microbatch."""
+    num_tokens = batch.labels.numel()
+
+    def run(sketches: Sketches, count: int) -> None:
+        total = model.backward([batch] * count, num_tokens, z_loss=z_loss)
+        finish_step(model.buckets)
+        sketches.add_scalars(LOSS, total / (count * num_tokens))
+
+    return Workload(model=model, run=run, accumulates=accumulates)
+
+
+@contextlib.contextmanager
+def comparable_passes(work: Workload) -> Iterator[None]:
+    """Prepare a model for ``run_pass``, and restore its weights and buffers afterwards. A collective.
+
+    Matrices of zeros, such as LoRA's B, get random values, since no gradient would pass them.
+    """
+    model = work.model
+    model.finish_update()
+    buffers = [(buffer, buffer.clone()) for chunk in model.chunks for buffer in chunk.buffers()]
+    zeros = find_zero_matrices(model) if work.learns else {}
+    for name, (box, place) in zeros.items():
+        fill_normal(box, place.shape, place.offset, deviation=_FILL_DEVIATION, key=zlib.crc32(name.encode()))
+    with pinned_routing(model.chunks):
+        yield
+    for box, _ in zeros.values():
+        box.zero_()
+    for buffer, before in buffers:
+        buffer.copy_(before)
+
+
+def find_zero_matrices(model: ParallelModel) -> dict[str, tuple[Tensor, Placement]]:
+    """Return this rank's boxes of the learning matrices that are zero, with their placements."""
+    held = {name: buckets.held(name)[:2] for buckets in model.buckets for name in buckets.rows}
+    return {
+        name: (box, place)
+        for name, (box, place) in held.items()
+        if box.dim() > 1 and box.numel() and not box.any()
+    }
+
+
+def run_pass(work: Workload, *, count: int, recomputes: bool, noise_seed: int = 0) -> Sketches:
+    """Compute the microbatch with the fast paths that are on, and return its sketches. A collective.
+
+    Args:
+        work: what to compute.
+        count: copies of the microbatch; a pipeline may need more.
+        recomputes: recompute every block in full, whatever the layout says.
+        noise_seed: unless 0, disturb the inputs of every block by as much as a rounding would.
+    """
+    model = work.model
+    count = model.num_evaluated(count)
+    sketches = Sketches()
+    gathers = work.learns and not is_off("overlap") and _forget_foreign_rows(model)
+    watcher = _BlockWatcher(model, sketches, noise_seed)
+    with model.wrapping_blocks(watcher.run_block, recomputes=recomputes):
+        work.run(sketches, count)
+    for buckets in model.buckets if work.learns else ():
+        for name, gradient in buckets.gradients.items():
+            sketches.add_gradient(name, gradient, count)
+    sketches.move_to_host()
+    if gathers:  # the gather under test may have been wrong
+        with turned_off(FAST_PATHS):
+            model.share_update()
+    return sketches
+
+
+def _forget_foreign_rows(model: ParallelModel) -> bool:
+    """Leave it to the next pass to gather the rows that other ranks update; return False if there are none.
+
+    They become NaN. Otherwise a pass that does not wait for them would read the right values all the same.
+    """
+    if not model.gathers_updates:
+        return False
+    for buckets in model.buckets:
+        for name, rows in buckets.rows.items():
+            own = rows.values.clone()
+            buckets.parameters[name].detach().fill_(math.nan)
+            rows.values.copy_(own)
+    model.share_update(overlap=True)
+    return True
+
+
+class _BlockWatcher:
+    """Sketches what flows between the blocks, from outside their compiled and recomputed parts."""
+
+    def __init__(self, model: ParallelModel, sketches: Sketches, noise_seed: int) -> None:
+        self._layers = {block: int(key) for chunk in model.chunks for key, block in chunk.layers.items()}
+        self._sketches = sketches
+        self._seed = noise_seed
+        self._deviation = _NOISE_UNITS * rounding_unit(model.dtype)
+
+    def run_block(
+        self, inner: BlockWrapper | None, block: nn.Module, x_bph: Tensor, call: ForwardContext
+    ) -> Tensor:
+        layer = self._layers[block]
+        if layer == 0:
+            self._watch_gradient("the gradient of the input of block 0", x_bph)
+        if self._seed:
+            x_bph = self._disturb(x_bph, layer)
+            # Queries and keys with large biases hardly move with the input, but are rounded all the same.
+            full, windowed = (
+                (self._disturb(cos, layer), self._disturb(sin, layer)) for cos, sin in call.rope
+            )
+            call = replace(call, rope=(full, windowed))
+        output: Tensor = block(x_bph, call) if inner is None else inner(block, x_bph, call)
+        self._sketches.add_tokens(f"the output of block {layer}", output)
+        self._watch_gradient(f"the gradient of the output of block {layer}", output)
+        return output
+
+    def _watch_gradient(self, name: str, values: Tensor) -> None:
+        if values.requires_grad:
+            values.register_hook(functools.partial(self._sketches.add_tokens, name))  # type: ignore[no-untyped-call]  # torch's
+
+    def _disturb(self, values: Tensor, layer: int) -> Tensor:
+        """Return values with relative noise, which is the same on ranks that must hold the same values."""
+        noise = torch.empty_like(values)
+        key = zlib.crc32(f"{self._seed}:{layer}".encode())
+        fill_normal(noise, tuple(noise.shape), (0,) * noise.dim(), deviation=self._deviation, key=key)
+        return values + noise.mul_(values.detach())

@@ -1,0 +1,75 @@
+"""The first-step check of a pretraining."""
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import replace
+
+from tokenmill.executors.job import Task
+from tokenmill.kernels.checking.verdicts import is_check_due
+from tokenmill.parallel.collectives import gather_objects
+from tokenmill.training.first_step.job import FitsPlain, JobCheck
+from tokenmill.training.first_step.passes import Workload, batch_workload
+from tokenmill.training.learner import Learner
+from tokenmill.training.loader import Batch
+from tokenmill.training.parallel_model import ParallelModel
+from tokenmill.training.planning.calibration import describe_gpu
+from tokenmill.training.planning.fitting import MAX_SHARE, usable_bytes
+from tokenmill.training.planning.memory import memory_of, worst
+from tokenmill.training.planning.spec import build_spec
+from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.values import plain
+
+__all__: list[str] = []
+
+
+def check_pretraining(config: TrainerConfig, task: Task, learner: Learner, step: int) -> None:
+    """Check the first microbatch of the step that comes next, if that is due. A collective."""
+    model = learner.model
+    if not (config.check_first_step and is_check_due(model.device)) or step > config.num_steps:
+        return
+    largest = max(stage.batch_size for stage in config.batches.stages)
+    accumulates = largest > config.microbatch_size * model.layout.dp.size
+
+    @contextlib.contextmanager
+    def open_workload(divisor: int) -> Iterator[Workload]:
+        seq_len = config.seq_len // divisor
+        batch = model.local(_shorten(learner.read_first_microbatch(step), seq_len))
+        model.set_seq_len(seq_len)
+        yield batch_workload(model, batch, z_loss=config.optimizer.z_loss, accumulates=accumulates)
+        model.set_seq_len(config.seq_len)
+
+    setup = [plain(config.parallel), config.microbatch_size, config.dtype, config.products, config.fp8]
+    checks = JobCheck(task, model.layout.everyone, setup, _predict_fit(config, task, model))
+    checks.check("training", model, open_workload)
+
+
+def _shorten(batch: Batch, seq_len: int) -> Batch:
+    return Batch(
+        inputs=batch.inputs[:, :seq_len].contiguous(),
+        labels=batch.labels[:, :seq_len].contiguous(),
+        documents=None if batch.documents is None else batch.documents[:, :seq_len],
+    )
+
+
+def _predict_fit(config: TrainerConfig, task: Task, model: ParallelModel) -> FitsPlain:
+    if model.device.type != "cuda":
+        return lambda divisor, recomputes: True
+    everyone = model.layout.everyone
+    gpu = describe_gpu(task.hardware, model.device)
+    usable = min(gather_objects(usable_bytes(gpu.memory_bytes, gpu.reserved_bytes), everyone))
+    unit = 2 * config.parallel.cp * config.parallel.tp
+    if model.config.recurrent is not None:
+        unit *= model.config.recurrent.min_chunk_len
+
+    def predict_bytes(options: TrainerConfig, divisor: int) -> int:
+        layout = build_spec(options, model.config, is_gpu=True).layout(everyone.size, is_gpu=True)
+        return worst(memory_of(replace(layout, seq_len=config.seq_len // divisor))).memory.total
+
+    def fits(divisor: int, recomputes: bool) -> bool:
+        if divisor > 1 and config.seq_len % (divisor * unit):
+            return False
+        parallel = config.parallel.fully_recomputed() if recomputes else config.parallel
+        needed = predict_bytes(replace(config, plain=True, parallel=parallel), divisor)
+        return needed <= max(MAX_SHARE * usable, predict_bytes(config, 1))
+
+    return fits
