@@ -36,6 +36,7 @@ from tokenmill.alignment.planning.fit import CPU_MICROBATCH_TOKENS, GPU_MICROBAT
 from tokenmill.alignment.weights import Role, load_chunk
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.errors import ConfigError
+from tokenmill.inference.gpu.first_step import EngineCheck
 from tokenmill.kernels.attention import Spans
 from tokenmill.kernels.checking.verdicts import CheckVerdict
 from tokenmill.kernels.cpu.memory import release_freed_memory
@@ -95,6 +96,7 @@ class ExampleModel(ParallelModel):
         role: output layer, and what learns.
         source: the checkpoint.
         state: that of the checkpoint, with the sizes of this model.
+        sampler_check: the first-step check of the engines by which it samples.
         cache_tokens: limit of the KV cache when it samples; 0: the engine's default.
         checks: the job's first-step checks, which then precede this model's first passes.
         num_learnt_tokens: tokens of all ranks' backward passes so far.
@@ -108,6 +110,7 @@ class ExampleModel(ParallelModel):
         self._load = functools.partial(load_chunk, source=source, options=options, role=role)
         default = GPU_MICROBATCH_TOKENS[0] if world.device.type == "cuda" else CPU_MICROBATCH_TOKENS
         self._capacity = options.microbatch_tokens or default
+        self.sampler_check = EngineCheck(is_wanted=options.check_first_step)
         self.cache_tokens = 0
         self.checks: JobCheck | None = None
         self.num_learnt_tokens = 0

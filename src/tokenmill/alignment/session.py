@@ -89,6 +89,7 @@ class Session:
         # rounding would change what a reward model has learnt
         options = replace(self.options, nf4=False) if gives_rewards else self.options
         model = ExampleModel(source, self.world, options, self._with_layers(role, source))
+        model.sampler_check.task = self.task
         model.cache_tokens = self.fit.setup.cache_tokens if self.fit else 0
         model.checks = self.checks
         return model

@@ -155,6 +155,8 @@ def open_backend(
         else:
             loaded = Engine.from_checkpoint(open_pieces(pieces), engine, world)
         loaded.check_tokenizer(tokenizer)
+        loaded.first_step.task = task
+        loaded.check_first_step(loaded.model.layout.everyone)
         yield ModelBackend(
             team=EvaluationRanks(loaded.model.layout),
             model=_model_info(task, loaded),

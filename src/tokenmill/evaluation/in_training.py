@@ -27,6 +27,7 @@ from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.planning.estimate import checker, continues, estimator
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.inference.engine import Engine, check_engine
+from tokenmill.inference.gpu.first_step import EngineCheck
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import fill_buffers
@@ -145,6 +146,7 @@ class EvaluationHook:
                 "there is nothing to evaluate", where="inputs.items", expected="at least one item"
             )
         self._results = StepResults(task)
+        self._check = EngineCheck(task, is_wanted=engine.check_first_step)
         self._done_steps: set[int] | None = None
 
     def __call__(self, step: int, model: ParallelModel) -> Mapping[str, Number]:
@@ -156,7 +158,9 @@ class EvaluationHook:
             return {} if self._task.rank else self._read_scores(step)
         with turned_off(self._off):
             backend = self._make_backend(step, model)
-            records = self._evaluate(backend)
+            assert backend.engine is not None
+            with turned_off(self._check.run(backend.engine, model.layout.everyone)):
+                records = self._evaluate(backend)
         if self._task.rank:
             return {}
         self._results.keep(step, make_header(self._config, backend, self._manager), records)
@@ -177,7 +181,8 @@ class EvaluationHook:
             extra={"config": {"seq_len": self._trainer.seq_len}},
         )
         options = replace(self._config.engine, device=str(model.device), dtype=dtype_name(model.dtype))
-        engine = Engine(share_weights(model), options, state)
+        # An engine's own check would be repeated at each evaluation, and would switch the training's kernels.
+        engine = Engine(share_weights(model), replace(options, check_first_step=False), state)
         info = {"name": self._task.job.name, "digest": "", "step": step}
         return ModelBackend(
             team=EvaluationRanks(model.layout),

@@ -25,6 +25,7 @@ def write(config: GenerateConfig, task: Task) -> None:
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     engine = load_engine(task.inputs("checkpoint"), options)
     engine.check_tokenizer(tokenizer)
+    engine.first_step.task = task
     indices = range(task.shard.index, len(config.prompts), task.num_shards)
     prompts = [Prompt(name=str(index), ids=prompt_ids(tokenizer, config.prompts[index])) for index in indices]
     _check_lengths(prompts, engine.seq_len, config.max_new_tokens, task)

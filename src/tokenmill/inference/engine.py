@@ -22,6 +22,7 @@ from tokenmill.executors.job import Piece, Task
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.decoding import Generated, Prompt, StoppingCriteria
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.gpu.first_step import EngineCheck
 from tokenmill.inference.packed_rows import PackedScoreRows
 from tokenmill.inference.prefix import PagedPrefix
 from tokenmill.inference.quantization.quantised import quantise_layers
@@ -36,7 +37,7 @@ from tokenmill.inference.requests import (
 )
 from tokenmill.inference.stage import Stage, TargetScores, load_stage
 from tokenmill.inference.uploads import upload
-from tokenmill.kernels.checking.fast_paths import set_plain
+from tokenmill.kernels.checking.fast_paths import set_plain, turn_off
 from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.kernels.jit import set_triton
 from tokenmill.kernels.packed_products import KINDS
@@ -44,7 +45,7 @@ from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import set_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel import devices
-from tokenmill.parallel.collectives import World
+from tokenmill.parallel.collectives import Group, World
 from tokenmill.parallel.devices import threads
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
@@ -93,6 +94,7 @@ class Engine:
         batch_tokens: maximum positions of one forward pass.
         cache_tokens: capacity of the KV cache.
         stage: this rank's layers.
+        first_step: its first-step check; a job gives it its task before the engine is used.
 
     Raises:
         ConfigError: the config names an unknown dtype or device, or leaves no room for a token.
@@ -121,6 +123,7 @@ class Engine:
         if config.weights:
             quantise_layers(self.model, config.weights)
         self.stage = Stage(self.model)
+        self.first_step = EngineCheck(is_wanted=config.check_first_step)
         self._is_recurrent = model.config.recurrent is not None
         self._switch_len = model.config.switch_len
         self._caches_prefixes = not self._is_recurrent and not model.config.sliding_window
@@ -136,6 +139,13 @@ class Engine:
         )
         stage = load_stage(checkpoint, world, DTYPES[config.dtype], config.weights)
         return cls(stage.model, config, checkpoint.state)
+
+    def check_first_step(self, group: Group | None = None) -> None:
+        """On a GPU, turn off the fast paths that disagree with plain mode; only the first call compares.
+
+        Scoring and batching begin with it. It is a collective of ``group``, by default the model's ranks.
+        """
+        turn_off(self.first_step.run(self, group or self.model.layout.model))
 
     def check_tokenizer(self, tokenizer: Tokenizer) -> None:
         """Reject a tokenizer that the model was not trained with.
@@ -180,6 +190,7 @@ class Engine:
         """
         for request in requests:
             self._check_request(request)
+        self.check_first_step()
         distinct = [replace(one, continuations=tuple(dict.fromkeys(one.continuations))) for one in requests]
         if not self._caches_prefixes:
             distinct = [replace(request, num_shared=0) for request in distinct]
@@ -264,11 +275,23 @@ class Engine:
     ) -> TargetScores | None:
         """Score all target tokens of a batch; the result is None except on the last stage."""
         rows = [ScoreRow(request) for request in requests]
-        hidden_rh, rows_t = (
-            self._forward_padded(rows) if self._is_recurrent else self._forward_packed(rows, prefix)
-        )
+        hidden_rh, rows_t = self._forward(rows, prefix)
         targets = [id for row in rows for id in row.targets]
         return None if hidden_rh is None else self._score_targets(hidden_rh, rows_t, targets)
+
+    def scoring_logits(self, requests: Sequence[ScoreRequest]) -> Tensor:
+        """Return the logits [T, V] that predict the targets of one batch with one prefix, on every rank."""
+        rows = [ScoreRow(request) for request in requests]
+        hidden_rh, rows_t = self._forward(rows, self._prefill_prefix(requests[0].prefix))
+        logits_tv = None if hidden_rh is None else self.stage.logits(hidden_rh[self._tensor(rows_t)])
+        dtype = torch.promote_types(self.stage.dtype, torch.float32)
+        like = torch.empty(len(rows_t), self.vocab_size, dtype=dtype, device=self.stage.device)
+        return self.stage.broadcast(logits_tv, like)
+
+    def _forward(
+        self, rows: Sequence[ScoreRow], prefix: PagedPrefix | None
+    ) -> tuple[Tensor | None, list[int]]:
+        return self._forward_padded(rows) if self._is_recurrent else self._forward_packed(rows, prefix)
 
     def _forward_packed(
         self, rows: Sequence[ScoreRow], prefix: PagedPrefix | None

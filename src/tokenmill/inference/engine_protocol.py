@@ -21,5 +21,8 @@ class EngineLike(Protocol):
     batch_tokens: int
     cache_tokens: int
 
+    def check_first_step(self) -> None:
+        """Turn off the fast paths that disagree with plain mode."""
+
     def check_prompt(self, name: str, ids: Ids) -> None:
         """Raise InputError if the model cannot take a prompt."""

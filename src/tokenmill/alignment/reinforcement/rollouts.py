@@ -47,9 +47,10 @@ from tokenmill.executors.ports import Ports, ports
 from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, threads
+from tokenmill.inference.gpu.first_step import EngineCheck
 from tokenmill.inference.vllm_config import VllmConfig
 from tokenmill.inference.vllm_server import VllmServer
-from tokenmill.kernels.checking.fast_paths import job_scope
+from tokenmill.kernels.checking.fast_paths import job_scope, turn_off
 from tokenmill.parallel.devices import choose_dtype, describe, dtype_name
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.parts import divide
@@ -304,9 +305,12 @@ def _open_engine(training: OnPolicyConfig, task: Task, tokenizer: Tokenizer | No
     task.log.info("%s", describe(device, dtype, plain=training.plain))
     options = EngineConfig(device=str(device), dtype=dtype_name(dtype))
     num_parts = training.rollouts.num_parts
+    check = EngineCheck(task, is_wanted=training.check_first_step)
 
     def load(source: checkpoint.Checkpoint) -> _SamplePart:
-        model = Engine.from_checkpoint(source, options).model
+        engine = Engine.from_checkpoint(source, options)
+        model = engine.model
+        turn_off(check.run(engine, model.layout.model))
         return lambda request, part: sample_part(model, request, part, num_parts, tokenizer=tokenizer)
 
     with job_scope(plain=training.plain, triton=training.triton):

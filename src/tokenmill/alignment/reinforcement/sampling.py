@@ -19,6 +19,7 @@ from tokenmill.inference.engine import Engine
 from tokenmill.inference.generation.batching import TextRequest
 from tokenmill.inference.generation.offline import sample_requests
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.kernels.checking.fast_paths import turned_off
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import fill_buffers
 from tokenmill.models.transformer import Transformer
@@ -144,10 +145,10 @@ def _generate(
         )
         for turn in turns
     ]
-    weight, seq_len = next(model.parameters()), max(len(turn.ids) + turn.max_new_tokens for turn in turns)
+    seq_len = max(len(turn.ids) + turn.max_new_tokens for turn in turns)
     model.config.check_seq_len(seq_len, where="a prompt and max_new_tokens", fix="lower max_new_tokens")
-    config = EngineConfig(device=str(weight.device), dtype=dtype_name(weight.dtype), seq_len=seq_len)
-    groups = dict(sample_requests(Engine(model, config), requests, num_samples, cache_tokens=cache_tokens))
+    engine = _build_engine(model, seq_len)
+    groups = dict(sample_requests(engine, requests, num_samples, cache_tokens=cache_tokens))
     return [
         [Answer(one.ids, logprobs=[score.logprob for score in one.scores]) for one in groups[index]]
         for index in range(len(turns))
@@ -159,7 +160,23 @@ def sample(policy: ExampleModel, request: SampleRequest, tokenizer: Tokenizer | 
 
     The engine reads the memory of the weights that learn. Adapters are merged into a copy for the time.
     """
-    [chunk], writers = policy.chunks, policy.layout.data
+    writers = policy.layout.data
+    engine = build_policy_engine(policy)
+    with turned_off(policy.sampler_check.run(engine, policy.layout.everyone)):
+        mine = sample_part(
+            engine.model,
+            request,
+            writers.rank,
+            writers.size,
+            cache_tokens=policy.cache_tokens,
+            tokenizer=tokenizer,
+        )
+    return [example for part in gather_objects(mine, writers) for example in part]
+
+
+def build_policy_engine(policy: ExampleModel) -> Engine:
+    """Return an engine with the present weights of a policy. A collective."""
+    [chunk] = policy.chunks
     layout = replace(policy.layout, cp=alone(policy.device), sequence_parallel=False)
     with torch.device("meta"):
         view = Transformer(policy.config, layout, chunk.chunk)
@@ -167,10 +184,14 @@ def sample(policy: ExampleModel, request: SampleRequest, tokenizer: Tokenizer | 
         view.head = None
     fill_buffers(view, policy.device)
     view.load_state_dict({name: values for name, values, _ in merged_weights(chunk)}, assign=True)
-    mine = sample_part(
-        view, request, writers.rank, writers.size, cache_tokens=policy.cache_tokens, tokenizer=tokenizer
-    )
-    return [example for part in gather_objects(mine, writers) for example in part]
+    return _build_engine(view)
+
+
+def _build_engine(model: Transformer, seq_len: int = 0) -> Engine:
+    """Build an engine without a check of its own: there is one for each request, and a job checks once."""
+    weight = next(model.parameters())
+    config = EngineConfig(device=str(weight.device), dtype=dtype_name(weight.dtype), seq_len=seq_len)
+    return Engine(model, replace(config, check_first_step=False))
 
 
 def with_answers(prompts: Sequence[Example], sampled: Sequence[Example]) -> list[Example]:

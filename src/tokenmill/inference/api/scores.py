@@ -27,6 +27,7 @@ def score_prompt(engine: EngineLike, ids: Sequence[int], num_top: int) -> tuple[
 
     Raises what ``check_scores`` raises.
     """
+    engine.check_first_step()
     return check_scores(
         _score(engine, PagedPrefix(engine.stage, len(ids)), engine.batch_tokens, ids, num_top)
     )

@@ -107,6 +107,7 @@ class _KeptModel:
                 self._stack.callback(self._kept.clear)
                 load = functools.partial(_load, *key[:2])
                 self._kept[key] = self._stack.enter_context(open_ranks(load, config))
+            self._kept[key].model.engine.first_step.task = task
             yield self._kept[key]
             if task.shard.index + 1 < task.num_shards:
                 self._stack = self._stack.pop_all()

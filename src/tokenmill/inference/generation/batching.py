@@ -156,8 +156,11 @@ class Batcher:
         self._is_closed = False
         if engine.stage.device.type == "cuda" and not engine.config.batch_tokens:
             self.batch_tokens = pass_tokens(engine.model.config, engine.stage.dtype.itemsize)
+        engines = [each for each in (engine, getattr(draft, "engine", None)) if each is not None]
+        for each in engines:  # before the KV cache takes the free memory
+            each.check_first_step()
         with self._on_device():
-            num_pages = -(-self._cache_size(*(cache_range or (0, 0))) // PAGE_SIZE)
+            num_pages = -(-self._cache_size(engines, *(cache_range or (0, 0))) // PAGE_SIZE)
             self._pages = Pages(num_pages)
             self._model = PagedModel(engine, num_pages)
             if draft is not None:
@@ -168,14 +171,14 @@ class Batcher:
         self._waiting: deque[SequenceState] = deque()
         self._running: list[SequenceState] = []
 
-    def _cache_size(self, minimum: int, maximum: int) -> int:
+    def _cache_size(self, engines: Sequence[EngineLike], minimum: int, maximum: int) -> int:
         """Choose the capacity of the KV cache, in tokens."""
         engine = self.engine
         draft = self._draft
         size = engine.cache_tokens
         if engine.stage.device.type == "cuda" and not engine.config.cache_tokens:
             size = fitting_tokens(
-                [each for each in (engine, getattr(draft, "engine", None)) if each is not None],
+                engines,
                 num_tokens=self.batch_tokens,
                 num_rows=self._max_rows,
                 num_drafts=draft.num_tokens if draft else 0,

@@ -24,6 +24,7 @@ from tokenmill.inference.generation.batching import Batcher, Draft
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.ranks.lockstep import LeadingBatcher, follow, naming_lost_rank
 from tokenmill.inference.ranks.rank_processes import LeaderLink, RankProcesses
+from tokenmill.kernels.checking.fast_paths import FastPath, off_now, turn_off
 from tokenmill.parallel.collectives import FileStore, Store, World, barrier, store_file
 from tokenmill.parallel.mesh import Mesh
 
@@ -82,7 +83,7 @@ def open_ranks(load: ModelLoader, config: EngineConfig) -> Iterator[ModelRanks]:
     try:
         with store_file() as path:
             store = FileStore(path, timeout_seconds=_TIMEOUT_SECONDS)
-            others.send(functools.partial(_run_rank, load, config, path))
+            others.send(functools.partial(_run_rank, load, config, path, off_now()))
             others.meet()
         with naming_lost_rank(others):
             world = _world(config, 0, store)
@@ -111,8 +112,11 @@ def _aborting(world: World, others: RankProcesses) -> Iterator[None]:
         raise
 
 
-def _run_rank(load: ModelLoader, config: EngineConfig, path: str, link: LeaderLink) -> None:
+def _run_rank(
+    load: ModelLoader, config: EngineConfig, path: str, off: frozenset[FastPath], link: LeaderLink
+) -> None:
     """Life of a rank other than 0. After an error it leaves no block, which could wait for the others."""
+    turn_off(off)  # the check of an earlier model may have turned off some in the process of rank 0
     device = torch.device(config.device)
     if device.type == "cuda":
         config = resolve_engine(replace(config, device=f"cuda:{device.index + link.rank}"))

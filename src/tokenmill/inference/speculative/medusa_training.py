@@ -80,6 +80,8 @@ def run(config: MedusaConfig, task: Task) -> None:
     engine = checkpoint_engine(source, options, None, where="inputs.checkpoint", is_job=True)
     sha256 = engine.state.extra.get("tokenizer_sha256", "") if engine.state else ""
     shards = open_shards([piece.url for piece in task.inputs("tokens")], tokenizer_sha256=sha256)
+    engine.first_step.task = task
+    engine.check_first_step()
     training = _Training(config, task, engine, _Sequences(shards, config))
     with threads(config.engine.num_threads):
         training.run()

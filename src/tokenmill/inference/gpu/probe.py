@@ -1,0 +1,153 @@
+"""A fixed batch of random tokens that takes an engine through every kind of forward pass.
+
+    sequence   prefill     mixed    decode   decode   tree   alone   alone
+    0          a a a … a   a … a    a        a               a       a
+    1          b … b       b        b        b        b b b
+    2          c … c       c        c        c
+    3          d d d       d        d
+
+The two decode steps share a CUDA graph, as do the last two, so each graph is replayed with other inputs than
+it was captured with. No token is sampled: all runs see the same ones. The probe has a KV cache of its own.
+
+Shapes: R scored tokens, V vocab_size, E experts.
+"""
+
+import contextlib
+import functools
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Protocol
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from tokenmill.inference.engine_protocol import EngineLike
+from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput
+from tokenmill.inference.generation.pages import PAGE_SIZE
+from tokenmill.inference.requests import Ids, ScoreRequest
+from tokenmill.models.experts import Router
+
+__all__: list[str] = []
+
+_MAX_LENGTH = 300
+"""Enough for two parts of paged attention, and for several chunks of a recurrent layer's scan."""
+MIN_LENGTH = 24
+_LATER_TOKENS = 14
+"""Tokens of the longest sequence after its first chunk."""
+_NUM_SEQUENCES = 4
+_MAX_SCORED = 3
+_NUM_ROUTES = 61  # a prime, so that the choices do not repeat with a kernel's tiles
+_ROUTE_BIAS = 2.0**60
+"""A router's score is lost when it is added to this, even in float64."""
+
+
+class ScoringEngine(EngineLike, Protocol):
+    """An engine that also scores continuations."""
+
+    def scoring_logits(self, requests: Sequence[ScoreRequest]) -> Tensor:
+        """Return the logits of one batch, as ``Engine.scoring_logits`` does."""
+
+
+def probe_length(engine: EngineLike) -> int:
+    """Return the length of the longest sequence; it keeps to the engine's limits, which bound its memory."""
+    length = max(min(_MAX_LENGTH, engine.seq_len, engine.batch_tokens, engine.cache_tokens), MIN_LENGTH)
+    return min(length, engine.model.config.learned_positions or length)
+
+
+@torch.inference_mode()
+def run_probe(engine: ScoringEngine) -> dict[str, Tensor]:
+    """Return the logits [R, V] of each pass on the CPU, by its name. A collective of the model's ranks."""
+    size = _NUM_SEQUENCES, probe_length(engine)
+    texts = [tuple(row) for row in np.random.default_rng(0).integers(engine.vocab_size, size=size).tolist()]
+    with _fixed_routing(engine):
+        logits = dict(_decode(engine, texts))
+        for name, requests in _score_requests(engine, texts).items():
+            logits[name] = engine.scoring_logits(requests).cpu()
+    return logits
+
+
+def _decode(engine: EngineLike, texts: Sequence[Ids]) -> Iterator[tuple[str, Tensor]]:
+    length = len(texts[0])
+    passes: dict[str, Mapping[int, int]] = {  # sequence -> its new tokens
+        "prefill": {0: length - _LATER_TOKENS, 1: PAGE_SIZE - 2, 2: 10, 3: 3},
+        "prefill beside decoding": {0: 10, 1: 1, 2: 1, 3: 1},
+        "a decode step": {0: 1, 1: 1, 2: 1, 3: 1},
+        "a second decode step": {2: 1, 1: 1, 0: 1},
+        "a draft tree": {1: 3},
+        "a decode step of one sequence": {0: 1},
+        "a second decode step of one sequence": {0: 1},
+    }
+    if engine.model.config.recurrent is not None:  # its state cannot branch
+        del passes["a draft tree"]
+    totals = [sum(counts.get(number, 0) for counts in passes.values()) for number in range(len(texts))]
+    ends = np.cumsum([-(-total // PAGE_SIZE) for total in totals])
+    pages = np.split(np.random.default_rng(0).permutation(int(ends[-1])), ends[:-1])
+    cached = [0] * len(texts)
+    with contextlib.closing(PagedModel(engine, int(ends[-1]))) as model:
+        for name, counts in passes.items():
+            inputs = []
+            for number, count in counts.items():
+                start = cached[number]
+                cached[number] += count
+                inputs.append(
+                    SequenceInput(
+                        pages=pages[number].tolist(),
+                        start=start,
+                        ids=texts[number][start : start + count],
+                        num_scored=min(count, _MAX_SCORED),
+                        parents=(0, 0) if name == "a draft tree" else (),
+                        text_len=totals[number],
+                    )
+                )
+            yield name, model.forward(inputs).logits.to("cpu", copy=True)
+
+
+def _score_requests(engine: EngineLike, texts: Sequence[Ids]) -> dict[str, list[ScoreRequest]]:
+    config = engine.model.config
+    length = len(texts[0]) // 4
+    choices = (texts[2][:3], texts[3][:2]) if config.recurrent is None else (texts[2][:3],)
+    contexts = texts[0][:length], texts[1][:3]
+    batches = {"scoring": [ScoreRequest(context=each, continuations=choices) for each in contexts]}
+    if config.recurrent is None and not config.sliding_window:  # other models cache no prefix
+        shared = ScoreRequest(context=texts[1][:16], continuations=choices, num_shared=12)
+        batches["scoring after a shared prefix"] = [shared]
+    return batches
+
+
+@contextlib.contextmanager
+def _fixed_routing(engine: EngineLike) -> Iterator[None]:
+    """Let a token's place in its pass choose its experts, through the routers' bias.
+
+    Otherwise rounding would change some choices, and with them those tokens' logits. Unlike a replay of
+    recorded choices, this also works within a CUDA graph.
+    """
+
+    def set_bias(biases_re: Tensor, router: Router, inputs: tuple[Tensor, ...]) -> None:
+        shape = inputs[0].shape[:2]
+        routes = torch.arange(shape[0] * shape[1], device=biases_re.device) % _NUM_ROUTES
+        router.bias = biases_re.index_select(0, routes).view(*shape, -1)
+
+    random = torch.Generator().manual_seed(0)
+    with contextlib.ExitStack() as stack:
+        for router in (each for each in engine.model.modules() if isinstance(each, Router)):
+            biases_re = _ROUTE_BIAS * (1 + torch.rand(_NUM_ROUTES, len(router.bias), generator=random))
+            stack.callback(setattr, router, "bias", router.bias)
+            hook = functools.partial(set_bias, biases_re.to(router.bias))
+            stack.enter_context(router.register_forward_pre_hook(hook))
+        yield
+
+
+@contextlib.contextmanager
+def adding_noise(engine: EngineLike, unit: float) -> Iterator[None]:
+    """Change every input of every block by up to ``unit`` of its value, as other rounding would."""
+    random = torch.Generator().manual_seed(0)
+
+    def disturb(_: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        states, *others = inputs
+        noise = torch.empty(states.shape).uniform_(-unit, unit, generator=random)
+        return (states + states * noise.to(states), *others)
+
+    with contextlib.ExitStack() as stack:
+        for block in engine.model.layers.values():
+            stack.enter_context(block.register_forward_pre_hook(disturb))
+        yield
