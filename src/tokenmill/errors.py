@@ -15,6 +15,7 @@
     │   └── QueueFullError too many jobs are queued; a retry may succeed
     ├── EndpointError      a served model did not answer
     ├── JobError           a job ended without all its shards
+    ├── GpuMemoryError     a GPU ran out of memory, and the next attempt will take less
     ├── NodeError          this node is faulty; another one may do the same work
     ├── GangError          ranks of one gang do not agree
     │   ├── WorldError     they are not the ranks that the job asks for
@@ -201,6 +202,10 @@ class EndpointError(TokenmillError):
 
 class JobError(TokenmillError):
     """A job ended without all its shards."""
+
+
+class GpuMemoryError(TokenmillError):
+    """A GPU ran out of memory, and the job has recorded smaller options for its next attempt."""
 
 
 class NodeError(TokenmillError):

@@ -26,11 +26,12 @@ from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.training.compute_settings import compute_settings
+from tokenmill.training.compute_settings import allow_varying_sizes, compute_settings
 from tokenmill.training.first_step.job import JobCheck
 from tokenmill.training.gang import connect
 from tokenmill.training.planning.fitting import usable_bytes
 from tokenmill.training.planning.job_start import GpuLimits, gather_gpu_limits, record_options
+from tokenmill.training.planning.out_of_memory import MemoryChoice, guarding_memory
 
 __all__ = ["Session", "T", "open_session"]
 
@@ -151,6 +152,7 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
     task.log.info("%s", describe(device, dtype, plain=options.plain))
     chosen: dict[str, Any] = {"dtype": dtype_name(dtype)}
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
+    allow_varying_sizes(device)
     with (
         compute_settings(device, num_threads=options.num_threads, products="exact"),
         job_scope(plain=options.plain, triton=options.triton),
@@ -158,15 +160,16 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
         connect(task, mesh, device, timeout_seconds=options.gang_timeout_seconds) as world,
     ):
         gpus = gather_gpu_limits(task, world, wants_triton=options.triton and not options.plain)
-        fit = None if gpus is None else _fit(replace(options, **chosen), task, world, gpus)
+        fit, choice = (None, None) if gpus is None else _fit(replace(options, **chosen), task, world, gpus)
         if fit is not None:
             task.log.info("%s", fit)
             chosen |= {"microbatch_tokens": fit.setup.microbatch_tokens, "parallel": fit.setup.parallel}
         options = replace(options, **chosen)
-        yield Session(options, task, world, tokenizer, fit, open_checks(options, task, world, fit))
+        with guarding_memory(task, device, choice):
+            yield Session(options, task, world, tokenizer, fit, open_checks(options, task, world, fit))
 
 
-def _fit(options: ModelOptions, task: Task, world: World, gpus: GpuLimits) -> Fit:
+def _fit(options: ModelOptions, task: Task, world: World, gpus: GpuLimits) -> tuple[Fit, MemoryChoice]:
     """Return the choice for the smallest GPU of the gang; raises ConfigError if the job does not fit it."""
     given = [name for name, pieces in task.shard.inputs.items() if pieces]
     sizes = {
@@ -183,11 +186,16 @@ def _fit(options: ModelOptions, task: Task, world: World, gpus: GpuLimits) -> Fi
         world_size=task.world_size,
         is_gpu=True,
     )
-    fit = choose(asked, gpus.usable_bytes)
+    fit = replace(choose(asked, gpus.budget.limit_bytes), limit_bytes=gpus.usable_bytes)
+    is_gang = task.job.layout == "gang"
     if not fit.fits:
-        raise refusal(asked, fit, is_gang=task.job.layout == "gang")
+        raise refusal(asked, fit, is_gang=is_gang)
     if asked.work.num_learnt:  # only a training resumes from checkpoints
         # The releases that kept no record assumed AdamW, and read no hardware file.
         former = replace(asked, optimizer="adamw")
         record_options(task, fit.options(), lambda: choose(former, usable_bytes(gpus.memory_bytes)).options())
-    return fit
+    return fit, MemoryChoice(
+        gpus=gpus,
+        plan_peak=lambda limit_bytes: choose(asked, limit_bytes).peak.total,
+        find_fix=lambda max_bytes: refusal(asked, replace(fit, limit_bytes=max_bytes), is_gang=is_gang).fix,
+    )

@@ -1,6 +1,7 @@
 r"""Failure classes and the retry policy: pure functions of attempt records.
 
     class       what happened                                what follows
+    gpu_oom     a GPU ran out of memory                      smaller options, at most max_lost times
     mistake     an error that another attempt would repeat   quarantine
     hardware    the node is faulty, by its own account       as error; on SLURM the node is excluded first
     error       the entry raised                             quarantine after max_attempts
@@ -34,6 +35,7 @@ from tokenmill.errors import (
     ConfigError,
     FormatError,
     GangError,
+    GpuMemoryError,
     HangError,
     InputError,
     MissingExtraError,
@@ -74,7 +76,7 @@ OWN = ("mistake", "hardware", "error", "disk", "hang")
 """Classes that count as errors of the entry."""
 LOST = ("node", "preempted", "cancelled", "launch", "network", "storage", "killed", "lost")
 """Classes that are not blamed on the shard until they recur ``max_lost`` times."""
-CLASSES = (*OWN, "oom", "timeout", "cut", "document", *LOST)
+CLASSES = ("gpu_oom", *OWN, "oom", "timeout", "cut", "document", *LOST)
 STATES: Mapping[str, str] = {
     "OUT_OF_MEMORY": "oom",
     "TIMEOUT": "timeout",
@@ -95,9 +97,9 @@ _CUT_FACTOR = 4
 """Factor on ``max_lost`` for cut attempts of one task, which may just have taken the shard late."""
 _BAD_SHARDS = 3
 """Different shards that fail on one node before it is avoided."""
-NOT_THE_NODE = ("mistake", "cancelled", "preempted", "network", "timeout", "cut", "oom")
+NOT_THE_NODE = ("mistake", "cancelled", "preempted", "network", "timeout", "cut", "oom", "gpu_oom")
 """Classes that would have been the same on any node."""
-_NO_BAD_HOST = ("mistake", "cancelled", "document", "cut", "preempted")
+_NO_BAD_HOST = ("mistake", "cancelled", "document", "cut", "preempted", "gpu_oom")
 _OUTAGE_ERRORS = (errno.EIO, errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN, errno.ESHUTDOWN)
 """Errors of NFS, Lustre and FUSE clients whose server is away, or has evicted them."""
 _FAULTY_GPU = re.compile(r"uncorrectable (ECC|NVLink) error|fallen off the bus")
@@ -108,6 +110,8 @@ def error_class(error: BaseException) -> str:
     """Class of an exception raised by an entry."""
     if isinstance(error, MemoryError):
         return "oom"
+    if isinstance(error, GpuMemoryError):
+        return "gpu_oom"
     if isinstance(error, NodeError) or _FAULTY_GPU.search(str(error)):
         return "hardware"
     if isinstance(error, GangError):
@@ -216,12 +220,12 @@ def final_failure(
             message=f"a time limit ended it early {_times(len(cut))} without progress; save more often, "
             "make shards smaller, or raise the site's signal_seconds or its flag time-min"
         )
-    lost = [record for record in worst if record.kind in LOST]
+    lost = [record for record in worst if record.kind in (*LOST, "gpu_oom")]
     return _lost_failure(lost, failed) if len(lost) >= resources.max_lost else None
 
 
 def _lost_failure(lost: Sequence[AttemptRecord], failed: Sequence[AttemptRecord]) -> AttemptFailure:
-    if lost and lost[-1].outcome == "error" and lost[-1].kind in ("network", "storage", "node"):
+    if lost and lost[-1].outcome == "error" and lost[-1].kind in ("network", "storage", "node", "gpu_oom"):
         # its error has the fix
         return _with_rank(lost[-1])
     counts = Counter(record.kind for record in lost)

@@ -114,6 +114,34 @@ def threads(count: int) -> Iterator[None]:
         torch.set_num_threads(before)
 
 
+@contextlib.contextmanager
+def capped_allocator(device: torch.device, share: float) -> Iterator[None]:
+    """Limit torch's allocator to a share of a GPU that is in use; a lower limit of the user's stays.
+
+    Its cache grows until CUDA refuses it more, and NCCL, cuBLAS and Triton cannot make it give any back.
+    """
+    with contextlib.ExitStack() as stack:
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            before = torch.cuda.get_per_process_memory_fraction(device)
+            torch.cuda.set_per_process_memory_fraction(min(before, share), device)
+            stack.callback(_restore_cap, device, before)
+        yield
+
+
+def _restore_cap(device: torch.device, share: float) -> None:
+    with contextlib.suppress(RuntimeError):  # after a fault of CUDA every call fails, and would hide it
+        torch.cuda.set_per_process_memory_fraction(share, device)
+
+
+def free_bytes(device: torch.device) -> int:
+    """Return the bytes that torch's allocator can still get from a GPU, within its cap."""
+    free, total = torch.cuda.mem_get_info(device)
+    if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        return free
+    cap = int(total * torch.cuda.get_per_process_memory_fraction(device))
+    return min(free, cap - torch.cuda.memory_reserved(device))
+
+
 def dtype_name(dtype: torch.dtype) -> str:
     """Name of a dtype in configs.
 

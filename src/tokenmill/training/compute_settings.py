@@ -49,7 +49,7 @@ def compute_settings(device: torch.device, *, num_threads: int, products: Matmul
 def allow_varying_sizes(device: torch.device) -> None:
     """Let a GPU's allocator grow its segments, unless the user has set its options.
 
-    The rows of sharded experts differ in every pass, and would leave fixed segments in fragments.
+    Packed examples and the rows of sharded experts differ in every pass, and would fragment fixed segments.
     """
     is_set = variable("PYTORCH_ALLOC_CONF") or variable("PYTORCH_CUDA_ALLOC_CONF")
     if device.type == "cuda" and not is_set and has_internal("torch._C._accelerator_setAllocatorSettings"):

@@ -51,7 +51,8 @@ from tokenmill.training.monitoring.step_log import StepLog
 from tokenmill.training.monitoring.watch import Watch
 from tokenmill.training.optimization.update import CURRENT_RULES
 from tokenmill.training.parallel_config import check
-from tokenmill.training.planning.auto_options import resolve_auto
+from tokenmill.training.planning.auto_options import choose_options
+from tokenmill.training.planning.out_of_memory import guarding_memory
 from tokenmill.training.samples.advice import advising_on_data
 from tokenmill.training.samples.starts import TrainingStart, record_start
 from tokenmill.training.schedules.batch import BatchSchedule
@@ -99,8 +100,9 @@ def train(
             footers = gather_footers(shared, world.everyone)
             data = _open_data(config, task, functools.partial(open_pieces, footers=footers))
         with contextlib.closing(data.loader):
-            config = resolve_auto(config, task, world, data.identity(config))
-            _TrainingLoop(config, task, world, data, tracker or NoTracker(), hook).run()
+            config, choice = choose_options(config, task, world, data.identity(config))
+            with guarding_memory(task, device, choice):
+                _TrainingLoop(config, task, world, data, tracker or NoTracker(), hook).run()
 
 
 def _open_data(config: TrainerConfig, task: Task, opener: Opener) -> TrainingData:

@@ -14,6 +14,7 @@ from tokenmill.inference.generation.paged_cache import PageMemory
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.gpu.sizes import state_bytes, step_bytes
 from tokenmill.parallel.collectives import gather_objects
+from tokenmill.parallel.devices import free_bytes
 
 __all__ = ["allocate_cache", "fitting_tokens", "token_bytes"]
 
@@ -43,7 +44,8 @@ def fitting_tokens(
     """
     engine, device = engines[0], engines[0].stage.device
     torch.cuda.empty_cache()
-    free, total = torch.cuda.mem_get_info(device)
+    free = free_bytes(device)
+    total = torch.cuda.mem_get_info(device)[1]
     num_scored = num_rows * (1 + num_drafts)
     sizes = {"num_tokens": max(num_tokens, num_scored), "num_rows": num_scored, "seq_len": engine.seq_len}
     kept = max(step_bytes(each.model.config, each.stage.dtype.itemsize, **sizes) for each in engines)

@@ -6,6 +6,7 @@ from dataclasses import replace
 from tokenmill import checkpoint
 from tokenmill.errors import FormatError, InputError, StorageError
 from tokenmill.executors.job import Task
+from tokenmill.executors.named_files import load_hardware
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import DTYPES, choose_dtype, describe, dtype_name
@@ -13,13 +14,16 @@ from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.checkpointing.previous_run import dtype_of, find_previous_run
 from tokenmill.training.planning.fitting import MAX_SHARE, fitted
 from tokenmill.training.planning.job_start import gather_gpu_limits, record_options
+from tokenmill.training.planning.layout_search import layout_error, remedies
 from tokenmill.training.planning.memory import TrainingLayout, memory_of, worst
+from tokenmill.training.planning.out_of_memory import MemoryChoice
 from tokenmill.training.planning.spec import build_spec
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.values import build
 
 __all__ = ["resolve_auto"]
 
+_MAX_FIXES = 2
 # The rule of the releases that did not record their choice; ``fitting`` has today's.
 MAX_RESERVED_BYTES = 4_000_000_000
 MAX_RESERVED_SHARE = 0.15
@@ -34,6 +38,13 @@ def resolve_auto(config: TrainerConfig, task: Task, world: World, identity: RunI
     Raises:
         GangError: a rank is lost.
     """
+    return choose_options(config, task, world, identity)[0]
+
+
+def choose_options(
+    config: TrainerConfig, task: Task, world: World, identity: RunIdentity
+) -> tuple[TrainerConfig, MemoryChoice | None]:
+    """As ``resolve_auto``; on GPUs, also return the choice for ``guarding_memory``."""
     is_open = config.dtype == "auto" and task.rank == 0
     continued = _continued_dtype(config, task, identity) if is_open else ""
     own = continued if continued in DTYPES else dtype_name(choose_dtype(config.dtype, world.device))
@@ -41,11 +52,11 @@ def resolve_auto(config: TrainerConfig, task: Task, world: World, identity: RunI
     task.log.info("%s", describe(world.device, DTYPES[config.dtype], plain=config.plain))
     gpus = gather_gpu_limits(task, world, wants_triton=config.triton and not config.plain)
     if gpus is None:
-        return config
+        return config, None
     model = build(TransformerConfig, identity.model, "model")
     spec = build_spec(replace(config, triton=gpus.has_triton), model, is_gpu=True)
     asked = spec.layout(world.mesh.world_size, is_gpu=True)
-    layout = fitted(asked, gpus.usable_bytes)
+    layout = fitted(asked, gpus.budget.limit_bytes)
     task.log.info(
         "sharding %s, recompute %s: a rank should take %.1f GiB, of %.1f available",
         layout.sharding,
@@ -56,7 +67,23 @@ def resolve_auto(config: TrainerConfig, task: Task, world: World, identity: RunI
     record_options(
         task, _open_options(layout), lambda: _open_options(_former_choice(asked, gpus.memory_bytes))
     )
-    return replace(config, parallel=layout.parallel)
+    return replace(config, parallel=layout.parallel), MemoryChoice(
+        gpus=gpus,
+        plan_peak=lambda limit_bytes: worst(memory_of(fitted(asked, limit_bytes))).memory.total,
+        find_fix=lambda max_bytes: _find_fix(layout, task, max_bytes),
+    )
+
+
+def _find_fix(layout: TrainingLayout, task: Task, max_bytes: float) -> str:
+    """Return the overrides of the fastest changes with which a layout takes at most so many bytes."""
+    changes = remedies(layout, task.hardware or load_hardware("h100"), max_bytes)[:_MAX_FIXES]
+    fixes = [
+        " ".join(f"--set jobs.JOB.config.{each}" for each in change.text.split(", ")) for change in changes
+    ]
+    wider = replace(layout, world_size=2 * layout.world_size)
+    if layout_error(wider) is None and worst(memory_of(wider)).memory.total <= max_bytes:
+        fixes.append(f"--set jobs.JOB.resources.tasks={wider.world_size}")
+    return ", or ".join(fixes) or f"--set jobs.JOB.config.seq_len={layout.seq_len // 2}, or a smaller model"
 
 
 def _open_options(layout: TrainingLayout) -> dict[str, int | str]:

@@ -6,7 +6,8 @@ Every attempt chooses anew, since its GPUs may be others than those of the last 
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Any
 
 from tokenmill import checkpoint, storage
 from tokenmill.executors.job import Task
@@ -22,6 +23,20 @@ Options = Mapping[str, int | str]
 
 
 @dataclass(frozen=True, kw_only=True)
+class MemoryBudget:
+    """The memory that a job may plan for and allocate; ``out_of_memory`` lowers and records it."""
+
+    usable_bytes: int
+    """Of the GPUs that it was made for."""
+    limit_bytes: int
+    """Takes the place of the usable memory in the choice of options."""
+    allocator_share: float
+    """Share of a GPU's memory that torch's allocator may hold."""
+    num_failures: int = 0
+    """Attempts that have run out of memory."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class GpuLimits:
     """Limits of the weakest GPUs of a gang, for which all its ranks choose."""
 
@@ -31,6 +46,29 @@ class GpuLimits:
     """Least memory that tensors may take on any GPU."""
     has_triton: bool
     """Whether Triton's kernels run on all GPUs."""
+    recorded: MemoryBudget | None = None
+    """The budget that an attempt which ran out of memory has left."""
+
+    @property
+    def budget(self) -> MemoryBudget:
+        """The recorded budget, unless the job has moved to GPUs with more usable memory."""
+        usable = self.usable_bytes
+        whole = MemoryBudget(
+            usable_bytes=usable, limit_bytes=usable, allocator_share=usable / self.memory_bytes
+        )
+        recorded = self.recorded
+        if recorded is None or recorded.usable_bytes < usable:
+            return whole
+        if recorded.usable_bytes == usable:
+            return recorded
+        return replace(
+            whole, limit_bytes=min(usable, recorded.limit_bytes), num_failures=recorded.num_failures
+        )
+
+
+def locate_budget(task: Task) -> str:
+    """Return the URL of the job's ``MemoryBudget``."""
+    return storage.join(task.progress_url, "gpu_memory.json")
 
 
 def gather_gpu_limits(task: Task, world: World, *, wants_triton: bool) -> GpuLimits | None:
@@ -43,11 +81,18 @@ def gather_gpu_limits(task: Task, world: World, *, wants_triton: bool) -> GpuLim
     found = gather_objects(own, world.everyone)
     if None in found:
         return None
-    memories, usable, tritons = zip(*found, strict=True)
-    return GpuLimits(memory_bytes=min(memories), usable_bytes=min(usable), has_triton=all(tritons))
+    memories, usable, tritons, budgets = zip(*found, strict=True)
+    # Every rank reads the file, since the node that wrote it may see it before the others do.
+    newest = max(filter(None, budgets), key=lambda each: each["num_failures"], default=None)
+    return GpuLimits(
+        memory_bytes=min(memories),
+        usable_bytes=min(usable),
+        has_triton=all(tritons),
+        recorded=MemoryBudget(**newest) if newest else None,
+    )
 
 
-def _own_limits(task: Task, world: World, *, wants_triton: bool) -> tuple[float, int, bool]:
+def _own_limits(task: Task, world: World, *, wants_triton: bool) -> tuple[float, int, bool, Any]:
     planned = task.hardware
     gpu = describe_gpu(planned, world.device)
     if task.rank == 0 and planned is not None and planned.device_name not in ("", gpu.device_name):
@@ -59,7 +104,9 @@ def _own_limits(task: Task, world: World, *, wants_triton: bool) -> tuple[float,
             gpu.device_name,
         )
     has_triton = wants_triton and not triton_obstacle()
-    return gpu.memory_bytes, usable_bytes(gpu.memory_bytes, gpu.reserved_bytes), has_triton
+    url = locate_budget(task)
+    budget = storage.read_json(url) if storage.exists(url) else None
+    return gpu.memory_bytes, usable_bytes(gpu.memory_bytes, gpu.reserved_bytes), has_triton, budget
 
 
 def record_options(task: Task, options: Options, unrecorded: Callable[[], Options]) -> None:
