@@ -262,6 +262,14 @@ def is_fuse(device: int) -> bool:
     return bool(numbers) and f"{os.major(device)}:{os.minor(device)}" in numbers
 
 
+def is_in_memory(path: str) -> bool:
+    """Return whether the files below a path of Linux, which need not exist, are held in memory."""
+    folder = f"{os.path.realpath(path)}/"
+    mounts = filter(None, _read_text("/proc/self/mountinfo").split("\n"))
+    kinds = {f"{line.split()[4].rstrip('/')}/": line.partition(" - ")[2].split()[0] for line in mounts}
+    return kinds.get(max(filter(folder.startswith, kinds), key=len, default="")) in ("tmpfs", "ramfs")
+
+
 def parse_address_family(head: bytes) -> int:
     """Return the family in the first two bytes of a ``sockaddr``; on macOS the first one is its length."""
     return head[1] if IS_MACOS else int.from_bytes(head, sys.byteorder)

@@ -14,7 +14,6 @@ import contextlib
 import functools
 import json
 import math
-import re
 import shlex
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -45,8 +44,6 @@ _MODEL_NAME = "policy"
 _MAX_SOCKET_FOLDER_BYTES = 50
 """The path of a Unix socket has at most 107 bytes, and vLLM names its own sockets by UUIDs."""
 _SHORT_FOLDER = "/tmp"  # noqa: S108 - a private folder is made in it
-_TAIL_BYTES = 8_000_000
-_MAX_LOGGED_LINES = 400
 _HEALTH_SECONDS = 10.0
 # vLLM has an environment of its own, whose installer is unknown here.
 _VERSION_FIX = (
@@ -124,12 +121,15 @@ class VllmServer:
                 with ThreadPoolExecutor(self._config.num_connections) as pool:
                     return list(pool.map(self._complete, requests))
             except EndpointError as error:
-                self._discard()
+                self._stop()
                 if num_restarts == self._config.max_restarts:
                     raise
                 num_restarts += 1
                 self._task.counters.add("server_restarts")
                 self._task.log.warning("vLLM is replaced after %s: %s", error.where, error.got)
+            finally:
+                if self._server is not None:
+                    self._server.log_output()
 
     def _start(self, source: Checkpoint) -> None:
         config = self._config
@@ -138,11 +138,14 @@ class VllmServer:
         self._task.log.info("%s", command)
         Path(self._socket_path).unlink(missing_ok=True)  # a killed server leaves it behind
         with self._exported(source):
-            self._server = Server(ServerConfig(command=command, start_seconds=config.start_seconds))
+            self._server = Server(
+                ServerConfig(command=command, start_seconds=config.start_seconds),
+                program=shlex.split(config.command)[0],
+            )
             try:
                 self._server.wait("/health", is_ready=self._is_ready)
             except EndpointError as error:
-                self._discard()
+                self._stop()
                 key = f"jobs.{self._task.job.name}.config.vllm"
                 raise EndpointError(
                     "vLLM does not start",
@@ -249,15 +252,6 @@ class VllmServer:
     def _connect(self, route: str, seconds: float) -> contextlib.closing[ConnectionPool]:
         url = f"http://localhost{route}"
         return contextlib.closing(ConnectionPool(url, "", seconds, socket_path=self._socket_path))
-
-    def _discard(self) -> None:
-        """Stop a server that has failed, and keep its output in the task's log."""
-        assert self._server is not None
-        # The cause is followed by the same traceback for every open request, so repeated lines are left out.
-        lines = self._server.tail(_TAIL_BYTES).splitlines()
-        distinct = list({re.sub(r"\d\d:\d\d:\d\d", "", line): line for line in lines}.values())
-        self._task.log.warning("the last output of vLLM:\n%s", "\n".join(distinct[-_MAX_LOGGED_LINES:]))
-        self._stop()
 
     def _stop(self) -> None:
         if self._server is not None:

@@ -5,9 +5,11 @@ import shlex
 import shutil
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import PurePath
 
 import torch
 
+from tokenmill import system
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.planning.fit import gib
 from tokenmill.alignment.planning.origins import max_tokens_at, sizes_at
@@ -36,6 +38,7 @@ __all__: list[str] = []
 _HOST_BYTES = 16_000_000_000
 _HOST_BYTES_PER_GPU = 8_000_000_000
 _MAX_WEIGHTS_SHARE = 0.9  # of a GPU; vLLM takes about so much by default, its KV cache included
+_NODE_FOLDERS = ("/dev/shm", "/run", "/tmp", "/var/tmp")  # noqa: S108 - only compared
 
 
 def sample_with_vllm(
@@ -88,6 +91,13 @@ def check_vllm(config: VllmConfig, training: OnPolicyConfig, request: EstimateRe
     return Findings(warnings=tuple(warnings))
 
 
+def _may_be_memory(folder: str) -> bool:
+    """Return whether a folder's files may count as a task's memory, as on compute nodes without a disk."""
+    return (
+        not folder or any(map(PurePath(folder).is_relative_to, _NODE_FOLDERS)) or system.is_in_memory(folder)
+    )
+
+
 def estimate_vllm(config: VllmConfig, training: OnPolicyConfig, request: EstimateRequest) -> JobEstimate:
     """Estimate the memory of a server's weights; vLLM gives the rest of its GPUs to the KV cache."""
     try:
@@ -103,10 +113,13 @@ def estimate_vllm(config: VllmConfig, training: OnPolicyConfig, request: Estimat
         ("weights on a GPU, GiB", gib(weights_bytes // num_gpus)),
         ("weights that a task writes to vllm.weights_folder in every step, GiB", gib(weights_bytes)),
     )
+    host_bytes = _HOST_BYTES + num_gpus * _HOST_BYTES_PER_GPU
+    if _may_be_memory(config.weights_folder):
+        host_bytes += weights_bytes
     estimate = JobEstimate(
         tables=(EstimateTable(title="vLLM", columns=("what", "value"), rows=rows),),
         values={"weights_bytes": weights_bytes},
-        host_bytes={request.job: _HOST_BYTES + num_gpus * _HOST_BYTES_PER_GPU},
+        host_bytes={request.job: host_bytes},
     )
     limit = int(_MAX_WEIGHTS_SHARE * request.hardware.memory_bytes)
     is_shrunk = {"--quantization", "-q", "--cpu-offload-gb"} & set(config.flags)

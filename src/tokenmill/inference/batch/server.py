@@ -1,8 +1,11 @@
 """Lifecycle of an OpenAI-compatible server that a task runs on its node."""
 
 import contextlib
+import logging
 import os
+import re
 import shlex
+import shutil
 import socket
 import subprocess
 import tempfile
@@ -12,6 +15,7 @@ from dataclasses import dataclass
 from typing import BinaryIO
 
 from tokenmill import system
+from tokenmill.environment import variables
 from tokenmill.errors import EndpointError
 from tokenmill.executors.secrets import Redactor
 from tokenmill.object_store.network.transport import probe_status
@@ -35,6 +39,10 @@ _GRACE_SECONDS = 20
 _POLL_SECONDS = 0.2
 _PROBE_SECONDS = 10.0
 _TAIL_BYTES = 2000
+_MAX_READ_BYTES = 8_000_000
+_MAX_LOGGED_LINES = 400
+_WARNING = re.compile(r"\b(WARNING|ERROR|CRITICAL)\b")
+_log = logging.getLogger("tokenmill.server")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,13 +58,17 @@ class ServerConfig:
 
 
 class Server:
-    """Server process that listens on ``port``; its ``key`` stays off the command line, which ps shows."""
+    """Server process that listens on ``port``; its ``key`` stays off the command line, which ps shows.
 
-    def __init__(self, config: ServerConfig, *, key: str = "") -> None:
+    ``program`` is the server's executable, if the command begins with a wrapper such as ``env``.
+    """
+
+    def __init__(self, config: ServerConfig, *, key: str = "", program: str = "") -> None:
         self._config, self.port = config, _free_port()
         self._log: BinaryIO = tempfile.TemporaryFile()  # noqa: SIM115 - closed with the server
         words = [word.replace("{port}", str(self.port)) for word in shlex.split(config.command)]
         self._key = key
+        self._logged_bytes = 0
         self._key_file = tempfile.NamedTemporaryFile(prefix="tokenmill-key-", buffering=0)  # noqa: SIM115
         self._key_file.write(key.encode())
         words = [word.replace("{key_file}", self._key_file.name) for word in words]
@@ -66,6 +78,7 @@ class Server:
             stdin=subprocess.PIPE,
             stdout=self._log,
             stderr=subprocess.STDOUT,
+            env=_build_environment(program or next(iter(words), "")),
             start_new_session=True,
         )
 
@@ -93,6 +106,26 @@ class Server:
                     fix="compare its port with {port}, or raise server.start_seconds",
                 )
             time.sleep(_POLL_SECONDS)
+        self.log_output()
+
+    def log_output(self) -> None:
+        """Copy the server's new lines to the task's log; of very many, the warnings and the last ones."""
+        size = os.fstat(self._log.fileno()).st_size
+        start = max(self._logged_bytes, size - _MAX_READ_BYTES)
+        data = os.pread(self._log.fileno(), size - start, start)  # a seek would move the server's position
+        if self._process.poll() is None:
+            data = data[: data.rfind(b"\n") + 1]
+        self._logged_bytes = start + len(data)
+        lines = Redactor([self._key]).text(data.decode(errors="replace")).splitlines()
+        # A crash is followed by the same traceback for every open request.
+        distinct = list({re.sub(r"\d\d:\d\d:\d\d", "", line): line for line in lines}.values())
+        kept = list(filter(_WARNING.search, distinct[:-_MAX_LOGGED_LINES]))[:_MAX_LOGGED_LINES]
+        kept += distinct[-_MAX_LOGGED_LINES:]
+        if kept:
+            level = logging.WARNING if any(map(_WARNING.search, kept)) else logging.INFO
+            _log.log(
+                level, "output of the server, %d of %d lines:\n%s", len(kept), len(lines), "\n".join(kept)
+            )
 
     def check(self) -> None:
         """Raise EndpointError if the server has exited."""
@@ -112,6 +145,7 @@ class Server:
             self._process.wait(_GRACE_SECONDS)
         system.kill_group(self._process.pid)
         self._process.wait()
+        self.log_output()
         self._log.close()
         with contextlib.suppress(FileNotFoundError):  # the wrapper removes it, for a task that is killed
             self._key_file.close()
@@ -148,6 +182,20 @@ def serving(
         yield url, server
     finally:
         server.close()
+
+
+def _build_environment(program: str) -> dict[str, str]:
+    """Return the variables with a program's folder on ``PATH``, as in an activated virtual environment.
+
+    vLLM looks there for ``ninja``, without which it cannot build FlashInfer's kernels.
+    """
+    environment = variables()
+    path = environment.get("PATH", os.defpath).split(os.pathsep)
+    found = shutil.which(program)
+    # pipx and uv install a link to the program, which lies beside its helpers.
+    files = (os.path.abspath(found), os.path.realpath(found)) if found else ()
+    folders = [folder for folder in dict.fromkeys(map(os.path.dirname, files)) if folder not in path]
+    return environment | {"PATH": os.pathsep.join([*folders, *path])}
 
 
 def _free_port() -> int:
