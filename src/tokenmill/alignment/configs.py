@@ -142,6 +142,11 @@ class TuningConfig(ModelOptions):
     straggler_seconds: float = added(300.0)
     """A rank that costs a fifth of the speed for so long is reported as a node to replace; the first alert
     comes sooner. 0: ranks are not timed."""
+    slow_step_factor: float = added(20.0)
+    """A phase of a step, an evaluation or a save that takes this multiple of its median time counts as hung;
+    one with longer sequences than usual gets more time. 0: never."""
+    slow_step_seconds: float = added(120.0)
+    """A phase shorter than this, or than ``resources.hang_seconds``, never counts as hung."""
     trackers: tuple[TrackerKind, ...] = ()
     """Trackers of this job alone, beside those of the recipe's section ``tracking``."""
 
@@ -151,6 +156,7 @@ class TuningConfig(ModelOptions):
         check_range(self, "heldout_every_steps", "checkpoint_every_steps", above=0, finite=True)
         check_range(self, "num_steps", "heldout_examples", at_least=0, finite=True)
         check_range(self, "checkpoint_every_seconds", "straggler_seconds", at_least=0, finite=True)
+        check_range(self, "slow_step_factor", "slow_step_seconds", at_least=0)
         check_range(self, "warmup_share", at_least=0, at_most=1)
         if self.nf4 and self.lora is None:
             raise ConfigError(

@@ -104,7 +104,7 @@ class Offline:
     def step(self, step: int) -> dict[str, Any]:
         """As ``Method.step``."""
         batch = self._train.batch(step, self._config.batch_size, self._config.seed)
-        with self._task.doing("learning", f"step {step}"):
+        with self._task.doing("learning", f"step {step}", measure_work(batch)):
             metrics = self._model.run(*self._objective(self._model, batch), learn=True)
             return self.updaters[0].update(step, metrics)
 
@@ -113,6 +113,11 @@ class Offline:
         if not (batch := self._heldout.spread(self._config.heldout_examples)):
             return {}
         return self._model.run(*self._objective(self._model, batch), learn=False) | {"examples": len(batch)}
+
+
+def measure_work(batch: Sequence[Example]) -> int:
+    """Return the size of a batch for the hang watchdog; attention grows with the square of a length."""
+    return sum(example.num_tokens**2 for example in batch)
 
 
 def train(config: TuningConfig, session: Session, method: Method) -> None:
@@ -128,12 +133,16 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
             task.log.warning("%s", warning)
     if task.rank == 0 and not config.num_steps and method.num_steps < MIN_STEPS:
         _warn_of_few_steps(task, method.num_steps)
+    # Unlike an option of the config, hang_seconds can be raised without starting the job anew.
+    least_seconds = max(config.slow_step_seconds, task.job.resources.hang_seconds)
+    task.pace.expect(factor=config.slow_step_factor, least_seconds=least_seconds)
     saver = _Saver(config, session, method)
     monitor = Monitor(config, session, method.num_steps, saver.progress.metrics, saver.watch.status)
     try:
         with collecting_together(model.device) as collect_garbage:
             _run_steps(config, session, method, saver, monitor, collect_garbage)
-        with task.doing("saving", "the result"), saver.watch.status.timing("checkpoints"):
+        # Merged weights may be a thousand times the size of a checkpoint of adapters.
+        with task.doing("result", "the result"), saver.watch.status.timing("checkpoints"):
             _hand_over(session, method.updaters[0], method.num_steps)
         saver.watch.status.write()
         monitor.hand_over()
@@ -182,7 +191,8 @@ def _step(
 ) -> dict[str, Any]:
     watch = saver.watch
     own = (session.task.stop_requested(), *watch.begin_step())
-    stops, saves, own_seconds, own_tokens = zip(*gather_objects(own, session.world.everyone), strict=True)
+    with session.task.doing("meeting", f"the start of step {step}"):
+        stops, saves, own_seconds, own_tokens = zip(*gather_objects(own, session.world.everyone), strict=True)
     if any(stops):
         raise TaskStopped
     if any(saves):
@@ -246,7 +256,7 @@ class _Saver:
             method = self._method
             self.saved_step = step
             counters = {"method": method.state, "updaters": [each.counters() for each in method.updaters]}
-            with self._task.doing("saving", f"step {step}"), self.watch.saving(step):
+            with self._task.doing("saving", f"the save after step {step}"), self.watch.saving(step):
                 for updater in method.updaters:
                     updater.model.finish_update()
                 self.progress.save(self._held, step=step, consumed_tokens=0, counters=counters)

@@ -121,7 +121,7 @@ class Resources:
     tasks: int = 0
     """Number of tasks (array) or ranks (gang); 0: as many as there are shards, at most the site's limit."""
     cpus: int = 1
-    """CPU cores per task."""
+    """CPU cores per task; if a recipe names none, a task with GPUs asks SLURM for up to four for each."""
     memory_bytes: int = 2_000_000_000
     """Memory per task in bytes."""
     gpus: int = 0
@@ -270,7 +270,7 @@ class Job:
     workload: Workload | None = None
     """Typical cost per byte; the entry's own when a recipe is loaded, unless the recipe gives one."""
     sized: tuple[str, ...] = ()
-    """Set when a recipe is loaded: the resources that it leaves open, and that follow from the workload."""
+    """Set when a recipe is loaded: the resources that it leaves open, and that are chosen for a launch."""
 
     def __post_init__(self) -> None:
         for key in ("sized", "release", "keep", "allow_modules"):  # records hold plain values
@@ -577,14 +577,15 @@ class Task:
         record_event(self.job_url.rpartition("/jobs/")[0], event)
 
     @contextlib.contextmanager
-    def doing(self, kind: str, name: str) -> Iterator[None]:
+    def doing(self, kind: str, name: str, size: float = 1.0) -> Iterator[None]:
         """Time an activity; its end counts as progress.
 
         Args:
             kind: groups activities of similar duration, which the hang watchdog compares (``pace.expect``).
             name: for messages.
+            size: an activity that is larger than the usual one of its kind gets so much more time.
         """
-        with self.pace.doing(kind, name):
+        with self.pace.doing(kind, name, size):
             yield
         self.signs += 1
 

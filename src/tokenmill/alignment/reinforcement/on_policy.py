@@ -8,6 +8,7 @@ inputs   checkpoint, tokenizer, examples; reward_model; reference, if it is not 
 outputs  checkpoint, adapter, metrics
 """
 
+import math
 import statistics
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -18,7 +19,7 @@ import torch
 from torch import Tensor
 
 from tokenmill.alignment.examples import Example
-from tokenmill.alignment.loop import train
+from tokenmill.alignment.loop import measure_work, train
 from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.reinforcement.experience import (
@@ -46,6 +47,10 @@ __all__ = ["run"]
 MAX_FLAT_STEPS = 20
 """First steps within which some rewards must differ."""
 _NUM_SHOWN = 8
+_MISMATCH_FACTOR = 5
+"""Multiple of the first step's mismatch above which the sampler's weights are suspect."""
+_MIN_MISMATCH = 0.01
+"""About the rounding of bfloat16, in nats a token; a sound step's update exceeds that of float32 by far."""
 
 
 @role("reinforcement", model_from="checkpoint")
@@ -108,7 +113,7 @@ class OnPolicy:
                 buckets.release()
             release_freed_memory()
         examples, rewards_pk, metrics = self._collect(step)
-        with task.doing("scoring", f"step {step}"):
+        with task.doing("scoring", f"the scoring of step {step}", measure_work(examples)):
             samples = samples_of(examples, self._session.tokenizer)
             batch = self._experience(examples, rewards_pk, is_stale=metrics["staleness"] > 0)
             if config.rollouts.sampler == "vllm":
@@ -116,7 +121,7 @@ class OnPolicy:
                 metrics |= found
                 self._check_mismatch(found["sampler_mismatch"], step, is_stale=metrics["staleness"] > 0)
             metrics |= self._describe(samples, batch, step)
-        with task.doing("learning", f"step {step}"):
+        with task.doing("learning", f"step {step}", measure_work(examples)):
             earlier = self.state["mean_return"]
             advantages = advantages_of(config, batch, earlier)
             is_kept = self._unmasked(samples, step)
@@ -125,6 +130,7 @@ class OnPolicy:
             if config.method == "raft":
                 is_kept = [kept and bool(best) for kept, best in zip(is_kept, advantages, strict=True)]
             metrics |= self._learn(examples, batch, advantages, is_kept, step)
+            task.pace.resize(measure_work(examples) * statistics.fmean(is_kept))
             mean = statistics.fmean(float(each.rewards(config.beta).sum()) for each in batch)
             self.state["mean_return"] = ((earlier or 0.0) * (step - 1) + mean) / step
         return metrics
@@ -135,8 +141,8 @@ class OnPolicy:
         if not prompts or not can_sample(self._config.parallel):
             return {}
         request = replace(self._request("heldout", prompts), num_samples=1)
-        examples = with_answers(prompts, sample(self._policy, request, self._session.tokenizer))
-        rewards, means = self._rewards(examples)
+        examples = self._answer(prompts, request, "held-out sampling")
+        rewards, means = self._reward(examples)
         found = {"reward": float(rewards.nanmean()), "examples": int(rewards.isfinite().sum())}
         if self._distills:
             batch = self._experience(examples, torch.zeros_like(rewards), is_stale=False)
@@ -154,12 +160,28 @@ class OnPolicy:
             self._config, name, prompts, self._session.tokenizer, self._config.environment
         )
 
+    def _answer(self, prompts: Sequence[Example], request: SampleRequest, kind: str) -> list[Example]:
+        """Sample on these ranks; the hang watchdog allows for answers of the greatest length."""
+        task = self._session.task
+        size = math.inf if request.environment else request.max_new_tokens  # tools take their own time
+        with task.doing(kind, f"the {kind} of answers", size):
+            sampled = sample(self._policy, request, self._session.tokenizer)
+            task.pace.resize(statistics.fmean(len(answer.ids) for each in sampled for answer in each.answers))
+        return with_answers(prompts, sampled)
+
+    def _reward(self, examples: Sequence[Example]) -> tuple[Tensor, dict[str, float]]:
+        """Return the rewards; the hang watchdog does not time judges, checkers and functions."""
+        is_steady = all(each.kind in ("model", "length") for each in self._config.rewards)
+        size = measure_work(examples) if is_steady else math.inf
+        with self._session.task.doing("rewards", "the computation of rewards", size):
+            return self._rewards(examples)
+
     def _sample(self, step: int, number: int) -> tuple[list[Example], int]:
         """Prompts of a batch with answers, and the steps by which the policy that wrote them is behind."""
         prompts, options = self._prompts(number), self._config.rollouts
         if not options.num_parts:
             request = self._request(str(number), prompts)
-            return with_answers(prompts, sample(self._policy, request, self._session.tokenizer)), 0
+            return self._answer(prompts, request, "sampling"), 0
         last = step + options.max_staleness
         ahead = range(1 if step == 1 else last, min(last, self.num_steps) + 1)
         self._queue.ask(self._policy, step - 1, {n: self._request(str(n), self._prompts(n)) for n in ahead})
@@ -168,15 +190,13 @@ class OnPolicy:
 
     def _collect(self, step: int) -> tuple[list[Example], Tensor, dict[str, Any]]:
         """The examples that a step learns from, their rewards, and metrics of all that were sampled."""
-        config, task = self._config, self._session.task
+        config = self._config
         wanted, first = config.batch_size // config.num_samples, step + self.state.get("num_refills", 0)
         examples: list[Example] = []
         rewards, means, counts = [], [], Counter[str](unscored_prompts=0)
         for number in range(first, first + (config.max_sampling_rounds if config.dynamic_sampling else 1)):
-            with task.doing("sampling", f"step {step}"):
-                sampled, staleness = self._sample(step, number)
-            with task.doing("scoring", f"step {step}"):
-                own_pk, terms = self._rewards(sampled)
+            sampled, staleness = self._sample(step, number)
+            own_pk, terms = self._reward(sampled)
             if self._distills:  # needs no rewards
                 own_pk = own_pk.nan_to_num()
             is_known = own_pk.isfinite().all(dim=1)
@@ -244,6 +264,24 @@ class OnPolicy:
                 got=f"{mismatch:.3g}",
                 fix="run vLLM without quantization, or --set jobs.JOB.config.rollouts.sampler=engine",
             )
+        else:
+            self._warn_of_growing_mismatch(mismatch, step)
+
+    def _warn_of_growing_mismatch(self, mismatch: float, step: int) -> None:
+        """Warn of a mismatch far above that of the first step, and again whenever it has doubled."""
+        first = self.state.setdefault("first_mismatch", mismatch)
+        limit = max(_MISMATCH_FACTOR * max(first, _MIN_MISMATCH), 2 * self.state.get("warned_mismatch", 0.0))
+        if mismatch <= limit:
+            return
+        self.state["warned_mismatch"] = mismatch
+        task = self._session.task
+        text = (
+            f"step {step}: the sampler's mismatch has grown from {first:.3g} to {mismatch:.3g} nats a token. "
+            "vLLM may not take all new weights; see its output in the sampler's log"
+        )
+        if task.rank == 0:
+            task.log.warning("%s", text)
+            task.report.note(f"Sampler of {task.job.name}", text)
 
     def _unmasked(self, samples: Sequence[RewardSample], step: int) -> list[bool]:
         """For each answer whether it carries loss; raises TrainingError if none has in the first steps."""

@@ -143,7 +143,8 @@ class RolloutQueue:
         new = self._session.on_first(lambda: [step for step in requests if folder.missing(step)])
         published = self._session.on_first(lambda: checkpoint.list_steps(folder.policies))
         if new and version not in published:
-            write_model(self._session, policy, url, version)
+            with self._session.task.doing("publishing", f"the export of the policy of step {version}"):
+                write_model(self._session, policy, url, version)
         for step in new if self._is_first else ():
             storage.publish_once(
                 folder.request(step), storage.dump_json({"version": version, **asdict(requests[step])})
@@ -158,9 +159,7 @@ class RolloutQueue:
         """
         session, started = self._session, time.monotonic()
         checked = started
-        while missing := session.on_first(lambda: self._folder.missing(step)):
-            if session.stop_requested():
-                raise TaskStopped
+        while missing := self._poll(step):
             if self._is_first and time.monotonic() - checked > _CHECK_SECONDS:
                 _check_samplers(session.task.job_url, session.task.job.name)
                 checked = time.monotonic()
@@ -175,7 +174,17 @@ class RolloutQueue:
                     + (" and the sampler engine" if self._options.sampler == "vllm" else ""),
                 )
             _pause(time.monotonic() - started)
-        return session.on_first(lambda: self._take(step))
+        with session.task.doing("reading", f"the reading of the answers of step {step}"):
+            return session.on_first(lambda: self._take(step))
+
+    def _poll(self, step: int) -> list[int]:
+        """Return the missing parts. The hang watchdog times a poll, and not the wait for a queued sampler."""
+        session = self._session
+        with session.task.pace.doing("polling", f"a check for the answers of step {step}"):
+            missing = session.on_first(lambda: self._folder.missing(step))
+            if missing and session.stop_requested():
+                raise TaskStopped
+        return missing
 
     def _take(self, step: int) -> tuple[list[Example], int]:
         folder, options = self._folder, self._options

@@ -14,8 +14,8 @@ from tokenmill.training.monitoring.stragglers import RankRole, Straggler, Stragg
 
 __all__ = ["WATCH_FIELDS", "Watch", "WatchOptions"]
 
-WATCH_FIELDS = ("checkpoint_every_seconds", "straggler_seconds")
-"""Fields of ``WatchOptions``, on which no result depends."""
+WATCH_FIELDS = ("checkpoint_every_seconds", "straggler_seconds", "slow_step_factor", "slow_step_seconds")
+"""Fields of ``WatchOptions`` and of the hang watchdog, on which no result depends."""
 
 
 class WatchOptions(Protocol):
