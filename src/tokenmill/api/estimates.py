@@ -15,6 +15,7 @@ from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.evaluation.grading.sandbox_warnings import check_sandboxes
 from tokenmill.executors.backends.capabilities import ChecksRequests, HasLimitPolicy
 from tokenmill.executors.control.controller import nodes_can_submit
+from tokenmill.executors.control.partners import find_partner_refusal
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.graph import Node, lay_out, source_of
 from tokenmill.executors.job import Job, Recipe, Resources
@@ -31,6 +32,7 @@ from tokenmill.executors.planning.estimate import (
     is_before_queue,
     problem_text,
 )
+from tokenmill.executors.planning.groups import list_pairs
 from tokenmill.executors.planning.hardware import Hardware, read_run_hardware
 from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.record.files import has_manifest
@@ -155,6 +157,10 @@ def admit_run(
     Raises:
         SubmissionError: a job or the controller can never start.
     """
+    if list_pairs(recipe.jobs) and (
+        refusal := find_partner_refusal(_remaining_jobs(recipe, run_dir), executor)
+    ):
+        raise refusal
     if not isinstance(executor, HasLimitPolicy):
         return []
     policy = executor.limit_policy

@@ -24,6 +24,7 @@ from tokenmill.api.tracking import with_tracking
 from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import MissingExtraError
 from tokenmill.executors.backends.capabilities import DescribesQueue
+from tokenmill.executors.control.partners import find_partner_refusal
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.inputs.task_limit import describe_reading_times, describe_task_limits
 from tokenmill.executors.job import Recipe
@@ -149,6 +150,9 @@ def show_plan(
     summary = summarize_plan(recipe, previews, estimates, executor, storage.absolute(run_dir))
     stops = (*summary.stops, *_find_other_stops(recipe, run_dir, executor, shortages))
     summary = replace(summary, stops=stops, warnings=(*summary.warnings, *view.take_warnings(), *slowdowns))
+    refusal = find_partner_refusal((job for job in recipe.jobs if job.name not in skipped), executor)
+    if refusal and not summary.is_refused:
+        summary = replace(summary, stops=(refusal.what, *stops), is_refused=True)
     jobs = [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
     value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": jobs}
     value |= {"typical_core_hours": _typical_hours(previews), "outlooks": plain_estimates(predicted)}
@@ -171,6 +175,8 @@ def show_plan(
 
     output.show(value, show, quiet)
     check_estimates(predicted)
+    if refusal:
+        raise refusal
     by_name = {preview.name: preview for preview in previews}
     return RunPlan(
         jobs=by_name, estimates=value["outlooks"], core_hours=hours, cost=cost, summary=value["summary"]

@@ -11,8 +11,6 @@ __all__: list[str] = []
 
 _ENTRY = "tokenmill.alignment.reinforcement.rollouts.run"
 SAMPLER_JOB = "rollouts"
-_RESOURCES = {"gpus": 1, "cpus": 4}
-"""The task, and vLLM's frontend, scheduler and worker, each keep a core busy."""
 
 
 def add_sampler_jobs(draft: RecipeDraft) -> RecipeDraft:
@@ -73,7 +71,7 @@ def _with_defaults(draft: RecipeDraft, name: str, trainer: str) -> JobValues:
     job.setdefault("sharding", {"mode": "count", "count": num_parts})
     if after := _read(draft, trainer, "after"):
         job.setdefault("after", after)
-    resources = dict(_RESOURCES)
+    resources = {"gpus": 1}
     if seconds := _read(draft, trainer, "resources", "time_seconds"):
         resources["time_seconds"] = seconds
     written = job.get("resources", {})

@@ -74,6 +74,9 @@ class LimitPolicy(Protocol):
     def admit(self, jobs: Sequence[Job]) -> list[str]:
         """Return those sentences, or raise ``SubmissionError`` if a job can never start."""
 
+    def choose_cores(self, job: Job) -> int:
+        """Return the cores for each task of a job with GPUs whose recipe names none."""
+
     def should_check_hours(self, jobs: Sequence[Job]) -> bool:
         """Return whether a user is starting jobs whose hours are limited, so that an estimate is of use."""
 

@@ -21,13 +21,13 @@ from dataclasses import replace
 from tokenmill import storage
 from tokenmill.errors import ConfigError, JobError, SubmissionError
 from tokenmill.executors.backends.capabilities import HasLimitPolicy, KeepsQueueView, SpansClusters
-from tokenmill.executors.backends.gpus import SharesGpus
 from tokenmill.executors.changes import renew_plan
 from tokenmill.executors.control.changed_requests import withdraw_changed_requests
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
 from tokenmill.executors.control.job_progress import JobProgress, relaunch_pause_seconds
 from tokenmill.executors.control.obstacles import ObstacleWatch
 from tokenmill.executors.control.outage import SchedulerOutage
+from tokenmill.executors.control.partners import MachineRoom
 from tokenmill.executors.control.polling import poll_until_done
 from tokenmill.executors.control.postmortem import (
     MAX_IDLE_LAUNCHES,
@@ -172,7 +172,6 @@ class Driver:
         self.nodes = nodes
         self.executor = executor
         self._scheduler = executor if isinstance(executor, Scheduler) else None
-        self._gpus = executor if isinstance(executor, SharesGpus) else None
         self._chooser = executor if isinstance(executor, ChoosesNodes) else None
         self._limited = executor if isinstance(executor, HasLimitPolicy) else None
         self._spanner = executor if isinstance(executor, SpansClusters) else None
@@ -184,6 +183,7 @@ class Driver:
             name: JobProgress(launches=launches_of(node.folder)) for name, node in nodes.items()
         }
         self._shared = SharedLaunches(nodes, executor, self._progress)
+        self._room = MachineRoom(nodes, executor, self._progress, self._is_due)
         self._complete: dict[str, JobStatus] = {}
         self._scheduler_outage = SchedulerOutage(self._lock.run_url, clock)
         self._obstacles = ObstacleWatch(executor, clock)
@@ -280,7 +280,7 @@ class Driver:
         if not self._should_launch(node, progress) or not self._parents_allow(node, live):
             return False
         # without a free slot, or during a pause, there is more to do
-        is_pause = self.executor.free_slots() <= 0 or self._clock() < progress.not_before
+        is_pause = not self._room.has_slot(name, live) or self._clock() < progress.not_before
         return is_pause or self._launch(node, live)
 
     def _is_complete(self, name: str) -> bool:
@@ -409,8 +409,7 @@ class Driver:
         launch = self._next_launch(node, live)
         began = time.monotonic()
         try:
-            if self._gpus:
-                launch = replace(launch, num_tasks=self._gpus.room(node.job, launch.num_tasks))
+            launch = replace(launch, num_tasks=self._room.count_tasks(node.job, launch.num_tasks, live))
             if isinstance(self.executor, FitsLaunches):
                 launch = self.executor.fit(launch)
             if not launch.num_tasks:  # it waits for GPUs or nodes
@@ -463,6 +462,9 @@ class Driver:
 
     def _has_inputs(self, node: Node) -> bool:
         return all(parent in self._complete for parent in node.parents)
+
+    def _is_due(self, name: str) -> bool:
+        return self._has_inputs(self.nodes[name]) and not (name in self._complete or self._has_failed(name))
 
     def _remaining(self, node: Node) -> list[int]:
         """Remaining shards; none before there is a plan."""

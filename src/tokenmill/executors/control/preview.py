@@ -52,6 +52,8 @@ class JobPreview:
     """The jobs with which it shares an allocation; the first of them has the script and the request."""
     quotes: tuple[Quote, ...] = ()
     """The allocations of the scripts at one time, with whole and spare nodes."""
+    cpus: float = 0.0
+    """Cores of a task, which the executor may have chosen."""
 
     @property
     def shards_per_task(self) -> float | None:
@@ -125,6 +127,7 @@ def _preview(launch: Launch, node: Node, size: JobSize, executor: Executor, *, c
         tasks=tasks,
         core_hours=hours * job.resources.mean_cpus,
         gpu_hours=hours * job.resources.mean_gpus,
+        cpus=job.resources.mean_cpus,
         size=size,
         scripts=scripts,
         arrays=tuple(int(match[1]) + 1 for match in arrays),

@@ -11,7 +11,7 @@ from tokenmill.executors.control.postmortem import is_classified
 from tokenmill.executors.graph import Node
 from tokenmill.executors.launch import Executor, Launch, launches_of
 from tokenmill.executors.planning.forecast import JobSize
-from tokenmill.executors.planning.groups import JobGroup, find_trainer
+from tokenmill.executors.planning.groups import JobGroup, find_gpu_partners, find_trainer
 
 __all__: list[str] = []
 
@@ -87,11 +87,15 @@ class SharedLaunches:
         self._groups: Sequence[JobGroup] | None = None
         """The groups of this tick, once they are needed."""
         self._partners: dict[str, list[str]] = {}
-        """In an allocation: a trainer or a sampler -> that trainer and all its samplers."""
+        """In an allocation: a trainer or a sampler -> that trainer and all its samplers. Elsewhere only a
+        sampler -> its trainer."""
         for name, node in nodes.items():
             if (trainer := find_trainer(node.job)) in nodes and isinstance(executor, FitsLaunches):
                 self._partners[name] = self._partners.setdefault(trainer, [trainer])
                 self._partners[name].append(name)
+            elif trainer in nodes:
+                self._partners[name] = [trainer]
+        self._gpu_partners = find_gpu_partners(node.job for node in nodes.values())
 
     def list_needed(self, name: str) -> list[str]:
         """Return the jobs whose failure stops this one, which would otherwise wait for them on its nodes."""
@@ -125,12 +129,12 @@ class SharedLaunches:
         Raises:
             SubmissionError: the scheduler has refused the group for now.
         """
-        if self._submitter is None or not self._submitter.applies(launch):
+        name = launch.folder.job.name
+        if self._submitter is None or not (name in self._gpu_partners or self._submitter.applies(launch)):
             return False
         if self._groups is None:
             self._jobs = list_jobs()
             self._groups = self._submitter.group(self._jobs)
-        name = launch.folder.job.name
         group = next((each for each in self._groups if name in each.jobs), None)
         if group is None or name != group.jobs[0]:
             return group is not None

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from tokenmill.executors.backends.capabilities import HasLimitPolicy
 from tokenmill.executors.graph import Node
 from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import Executor, PacksWorkers, Scheduler
@@ -127,7 +128,9 @@ def bound_resources(job: Job, scheduler: Scheduler) -> Resources:
 
 
 def granted_resources(job: Job, size: JobSize, executor: Executor) -> Resources:
-    """Return a job's resources with the time and memory that its size needs, within the cluster's limits."""
+    """Return a job's resources with the cores, time and memory that it needs, within the cluster's limits."""
+    if "cpus" in job.sized and isinstance(executor, HasLimitPolicy):
+        job = replace(job, resources=replace(job.resources, cpus=executor.limit_policy.choose_cores(job)))
     own = job.resources
     wanted = sized_resources(
         job, size.input_bytes, size.num_shards, num_tasks_of(job, size.num_shards, executor)

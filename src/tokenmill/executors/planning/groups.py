@@ -7,6 +7,7 @@ starts no later than its first job would, and groups never wait for each other i
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from tokenmill.executors.job import Job
 
@@ -99,6 +100,55 @@ def find_trainer(job: Job) -> str:
     return (
         str(job.config["trainer"]) if rollouts.get("num_parts") or rollouts.get("sampler") == "vllm" else ""
     )
+
+
+class JobPair(NamedTuple):
+    """Two jobs that must run at once."""
+
+    trainer: Job
+    sampler: Job
+
+    def __str__(self) -> str:
+        return f"{self.trainer.name} and {self.sampler.name}"
+
+    @property
+    def competes_for_gpus(self) -> bool:
+        """Whether both have GPUs."""
+        return all(job.resources.mean_gpus for job in self)
+
+    @property
+    def num_gpus(self) -> int:
+        """GPUs of the trainer and of one task of the sampler, which can do the parts of all."""
+        asked = self.trainer.resources
+        return round(max(1, asked.tasks) * asked.mean_gpus) + self.sampler.resources.gpus
+
+    def describe_fix(self, max_gpus: int) -> str:
+        """Return the overrides with which the trainer runs on at most so many GPUs."""
+        name = self.trainer.name
+        asked = self.trainer.resources
+        alone = (
+            f"let the trainer sample: --set 'jobs.{name}.config.rollouts+={{sampler: engine, num_parts: 0}}'"
+        )
+        parallel = self.trainer.config.get("parallel", {})
+        tp, pp, cp, ep = (parallel.get(axis, 1) for axis in ("tp", "pp", "cp", "ep"))
+        num_ranks = (max_gpus - self.sampler.resources.gpus) // max(1, asked.gpus)
+        num_ranks -= num_ranks % math.lcm(tp * pp * math.lcm(cp, ep), asked.tasks_per_node or 1)
+        if num_ranks < 1 or asked.parts:
+            return alone
+        return f"--set jobs.{name}.resources.tasks={num_ranks}, or {alone}"
+
+
+def list_pairs(jobs: Iterable[Job]) -> list[JobPair]:
+    """Return each sampler with its trainer, if both are among the jobs."""
+    by_name = {job.name: job for job in jobs}
+    return [
+        JobPair(by_name[find_trainer(job)], job) for job in by_name.values() if find_trainer(job) in by_name
+    ]
+
+
+def find_gpu_partners(jobs: Iterable[Job]) -> set[str]:
+    """Return the trainers with GPUs and their samplers, which share an allocation on shared nodes too."""
+    return {job.name for pair in list_pairs(jobs) if pair.trainer.resources.mean_gpus for job in pair}
 
 
 def find_partners(jobs: Iterable[Job], names: Collection[str]) -> set[str]:

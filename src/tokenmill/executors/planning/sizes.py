@@ -22,18 +22,19 @@ def leave_open(job: Job, workload: Workload | None, named: Set[str]) -> Job:
 
     Args:
         job: the job as its recipe gives it.
-        workload: declared cost of its entry; if None, or if the job is a gang, nothing is chosen.
+        workload: declared cost of its entry; if None, or if the job is a gang, only cores are chosen.
         named: keys of sharding and resources that the recipe sets; their values are kept.
     """
+    cores = ("cpus",) if job.resources.gpus and not job.resources.parts and "cpus" not in named else ()
     if workload is None or job.layout != "array":
-        return replace(job, sized=())
+        return replace(job, sized=cores)
     sharding = job.sharding
     if sharding.mode == "pieces" and "target_bytes" not in named:
         sharding = replace(sharding, target_bytes=0)
     if sharding.mode == "count" and "count" not in named and workload.seconds_per_gb:
         sharding = replace(sharding, count=0)
     sized = tuple(name for name in _SIZED if name not in named)
-    return replace(job, sharding=sharding, workload=workload, sized=sized)
+    return replace(job, sharding=sharding, workload=workload, sized=sized + cores)
 
 
 def measured_input(job: Job) -> str:

@@ -56,7 +56,7 @@ class JobNeeds:
     @property
     def num_cores(self) -> float:
         """Cores that its tasks ask for together."""
-        return self.preview.tasks * self.job.resources.mean_cpus
+        return self.preview.tasks * (self.preview.cpus or self.job.resources.mean_cpus)
 
     @property
     def num_gpus(self) -> float:

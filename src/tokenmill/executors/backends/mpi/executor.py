@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from functools import cached_property
 
 from tokenmill import storage, system
-from tokenmill.errors import GangError
+from tokenmill.errors import GangError, SubmissionError
 from tokenmill.executors.backends.gpus import GpuPool
 from tokenmill.executors.backends.mpi.start import (
     REFUSED,
@@ -34,6 +34,7 @@ from tokenmill.executors.backends.mpi.start import (
 )
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch, record_intent
+from tokenmill.executors.planning.groups import find_trainer
 from tokenmill.executors.worker import VISIBLE_GPUS, allocated_tasks, variables
 from tokenmill.object_store.beneath import open_unless_link
 
@@ -81,6 +82,12 @@ class MpiExecutor:
         """As ``SharesGpus.room``. In an allocation srun places the ranks, so jobs with GPUs take turns."""
         if not self.starter.pmi:
             return self._gpus.room(job, num_tasks)
+        if job.resources.gpus and find_trainer(job):
+            raise SubmissionError(
+                "a sampler must run beside its trainer, and under srun this executor cannot divide the GPUs",
+                where=f"job {job.name}",
+                fix="--executor allocation",
+            )
         is_taken = any(launch.asked.mean_gpus for launch, _, _ in self._running.values())
         return 0 if is_taken and job.resources.mean_gpus else num_tasks
 

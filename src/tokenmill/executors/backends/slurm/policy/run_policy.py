@@ -24,6 +24,7 @@ from tokenmill.executors.backends.slurm.policy.checks import (
     describe_shortfalls,
     find_problems,
 )
+from tokenmill.executors.backends.slurm.policy.gpu_jobs import choose_cores, find_partner_problems
 from tokenmill.executors.backends.slurm.policy.requests import (
     TresRequest,
     find_smallest_request,
@@ -87,6 +88,7 @@ class RunPolicy:
                 problems += find_access_problems(group, self._site, facts, self.site_file)
                 problems += filter(None, [find_size_problem(job, self._site, facts) for job in group])
                 problems += find_problems(group, self._site, facts)
+                problems += find_partner_problems(group, self._site, facts)
         return problems
 
     def describe_problems(self, jobs: Sequence[Job]) -> list[str]:
@@ -104,6 +106,11 @@ class RunPolicy:
                 fix="\n       ".join(dict.fromkeys(each.fix for each in final)),
             )
         return [f"{each.text}: {each.fix}" for each in problems]
+
+    def choose_cores(self, job: Job) -> int:
+        """As ``LimitPolicy.choose_cores``."""
+        with on_cluster(find_route(job, self._site)):
+            return choose_cores(job, self._site, self._facts())
 
     def should_check_hours(self, jobs: Sequence[Job]) -> bool:
         """As ``LimitPolicy.should_check_hours``."""

@@ -28,7 +28,15 @@ from tokenmill.executors.frozen.launches import LaunchCode
 from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import START_NOTE, Launch, launches_of, record_intent
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.planning.groups import JobDemand, JobGroup, find_trainer, group_jobs
+from tokenmill.executors.planning.groups import (
+    JobDemand,
+    JobGroup,
+    JobPair,
+    find_gpu_partners,
+    find_trainer,
+    group_jobs,
+    list_pairs,
+)
 from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.sites.container import missing_image
 from tokenmill.executors.sites.site import Site
@@ -73,14 +81,14 @@ class SlurmGroups:
             cluster = self._cluster()
             return find_rules(site, cluster, launch.asked), allowed_seconds(launch.asked, site, cluster)
 
-    def applies(self, launch: Launch) -> bool:
-        """As ``GroupSubmitter.applies``."""
+    def applies(self, launch: Launch, *, is_partner: bool = False) -> bool:
+        """As ``GroupSubmitter.applies``; ``is_partner``: apart, a trainer's GPUs would wait for a sampler."""
         site = self._executor.site.for_job(launch.asked)
         if site.share_allocations == "never" or not storage.is_local(launch.url):
             return False
         rules, _ = self._find_limits(launch)
         is_limited = min(rules.max_running, rules.max_queued) < site.max_tasks
-        is_useful = site.packing != "never" and (rules.node.is_whole or is_limited)
+        is_useful = site.packing != "never" and (rules.node.is_whole or is_limited or is_partner)
         if not (is_useful or site.share_allocations == "always"):
             return False
         if not rules.node.cores or (launch.asked.gpus and not rules.node.gpus):
@@ -98,8 +106,31 @@ class SlurmGroups:
 
     def group(self, jobs: Mapping[str, OpenJob]) -> list[JobGroup]:
         """As ``GroupSubmitter.group``."""
-        groups = group_jobs([self._describe(name, jobs) for name in jobs])
-        return [each for each in groups if self._is_allowed(each, jobs)]
+        partners = find_gpu_partners(each.node.job for each in jobs.values())
+        groups = group_jobs([self._describe(name, jobs, is_partner=name in partners) for name in jobs])
+        groups = [each for each in groups if self._is_allowed(each, jobs)]
+        for pair in list_pairs(jobs[name].node.job for name in sorted(partners) if jobs[name].launch):
+            self._warn_of_idle_gpus(pair, groups, jobs)
+        return groups
+
+    def _warn_of_idle_gpus(
+        self, pair: JobPair, groups: Sequence[JobGroup], jobs: Mapping[str, OpenJob]
+    ) -> None:
+        group = next((each for each in groups if pair.sampler.name in each.jobs), None)
+        if group is None:
+            warn_once(
+                f"jobs {pair} cannot share an allocation, so one may hold GPUs while the other is queued; "
+                f"see docs/allocations.md, or {pair.describe_fix(0)}"
+            )
+            return
+        per_node = self._build(group, jobs)[0].node.gpus
+        sizes = zip(group.jobs, group.num_tasks, strict=True)
+        num_used = sum(count * jobs[name].node.job.resources.gpus for name, count in sizes)
+        if group.num_nodes > 1 and num_used < group.num_nodes * per_node:
+            warn_once(
+                f"jobs {pair} use {num_used} of the {group.num_nodes * per_node} GPUs of their allocation; "
+                f"fill its nodes by jobs.{pair.trainer.name}.resources.tasks or config.rollouts.num_parts"
+            )
 
     def _is_allowed(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> bool:
         """Return whether the limits allow a group, which is longer or wider than each of its jobs."""
@@ -109,11 +140,13 @@ class SlurmGroups:
         with on_cluster(find_route(resources, site)):
             return can_ever_start(read_requests(script, resources, site, self._cluster()))
 
-    def _describe(self, name: str, jobs: Mapping[str, OpenJob]) -> JobDemand:
+    def _describe(self, name: str, jobs: Mapping[str, OpenJob], *, is_partner: bool) -> JobDemand:
         node, launch, size = jobs[name]
         alone = JobDemand(name=name, parents=tuple(parent for parent in node.parents if parent in jobs))
         # A job that follows a training's checkpoints would hold the allocation that the training waits for.
-        if launch is None or str(node.job.config.get("folder")) in jobs or not self.applies(launch):
+        if launch is None or str(node.job.config.get("folder")) in jobs:
+            return alone
+        if not self.applies(launch, is_partner=is_partner):
             return alone
         asked = launch.asked
         rules, max_seconds = self._find_limits(launch)

@@ -1,0 +1,102 @@
+"""A trainer and its sampler on one machine, where no scheduler starts them together.
+
+The trainer starts once there are GPUs for both, and its sampler follows before any other job with GPUs. In
+any other order, one of the two could hold what the other one waits for.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+
+from tokenmill.errors import SubmissionError
+from tokenmill.executors.backends.gpus import SharesGpus, visible_gpus
+from tokenmill.executors.control.job_progress import JobProgress
+from tokenmill.executors.graph import Node
+from tokenmill.executors.job import Job, Resources
+from tokenmill.executors.launch import BlockingExecutor, Executor
+from tokenmill.executors.planning.groups import JobPair, list_pairs
+
+__all__: list[str] = []
+
+
+def find_partner_refusal(jobs: Iterable[Job], executor: Executor) -> SubmissionError | None:
+    """Return the error for a trainer and a sampler that can never run at once on this machine."""
+    for pair in list_pairs(jobs):
+        if isinstance(executor, BlockingExecutor):
+            return SubmissionError(
+                f"two jobs must run at once, and the executor {executor.name} runs one at a time",
+                where=f"jobs {pair}",
+                fix=f"--executor processes, or {pair.describe_fix(0)}",
+            )
+        ids = visible_gpus() if isinstance(executor, SharesGpus) and pair.competes_for_gpus else ()
+        if 0 < len(ids) < pair.num_gpus:
+            return SubmissionError(
+                "this machine has too few GPUs for two jobs that must run at once",
+                where=f"jobs {pair}",
+                expected=f"{pair.num_gpus} GPUs, {pair.sampler.resources.gpus} for {pair.sampler.name}",
+                got=f"{len(ids)}: {','.join(ids)}",
+                fix=pair.describe_fix(len(ids)),
+            )
+    return None
+
+
+class MachineRoom:
+    """Decides for the driver whether a job may start beside those that run.
+
+    Args:
+        nodes: the run's jobs.
+        executor: starts tasks.
+        progress: the driver's state of each job.
+        is_due: whether a job has its inputs, and has neither ended nor failed.
+    """
+
+    def __init__(
+        self,
+        nodes: Mapping[str, Node],
+        executor: Executor,
+        progress: Mapping[str, JobProgress],
+        is_due: Callable[[str], bool],
+    ) -> None:
+        self._executor = executor
+        self._gpus = executor if isinstance(executor, SharesGpus) else None
+        self._pairs = list_pairs(node.job for node in nodes.values()) if self._gpus else []
+        self._nodes = nodes
+        self._progress = progress
+        self._is_due = is_due
+
+    def has_slot(self, name: str, live: set[str]) -> bool:
+        """Return whether a worker is free; a job that a running one waits for needs none."""
+        return self._executor.free_slots() > 0 or name in self._find_awaited(live)
+
+    def count_tasks(self, job: Job, num_tasks: int, live: set[str]) -> int:
+        """As ``SharesGpus.room``, with regard to the jobs that need each other."""
+        if self._gpus is None or not job.resources.mean_gpus:
+            return num_tasks
+        if awaited := self._find_awaited(live):
+            return self._gpus.room(job, num_tasks) if job.name in awaited else 0
+        for pair in filter(self._is_open, self._pairs):
+            if job.name == pair.sampler.name and not self._is_running(pair.trainer.name, live):
+                return 0
+            if job.name == pair.trainer.name and not self._has_room(pair, self._gpus):
+                return 0
+        return self._gpus.room(job, num_tasks)
+
+    def _is_open(self, pair: JobPair) -> bool:
+        return pair.competes_for_gpus and not any(self._nodes[job.name].folder.manifest() for job in pair)
+
+    def _has_room(self, pair: JobPair, gpus: SharesGpus) -> bool:
+        if refusal := find_partner_refusal(pair, self._executor):
+            raise refusal
+        both = replace(pair.trainer, resources=Resources(tasks=pair.num_gpus, gpus=1))
+        return gpus.room(pair.sampler, 1) > 0 and gpus.room(both, pair.num_gpus) == pair.num_gpus
+
+    def _find_awaited(self, live: set[str]) -> set[str]:
+        """Return the jobs that could run and do not, while their trainer or sampler does."""
+        awaited: set[str] = set()
+        for pair in self._pairs:
+            idle = [job.name for job in pair if not self._is_running(job.name, live)]
+            if len(idle) == 1 and self._is_due(idle[0]):
+                awaited.update(idle)
+        return awaited
+
+    def _is_running(self, name: str, live: set[str]) -> bool:
+        return any(launch.token in live for launch in self._progress[name].launches)
