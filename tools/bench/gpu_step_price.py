@@ -226,9 +226,9 @@ class _Replay:
         self._messages = []
 
 
-def price(path: Path) -> PricedStep:
-    """Return the time of the last step in a trace."""
-    body, _, end = path.read_text().rpartition("\nbegin\n")[2].partition("\nend ")
+def price(path: Path, number: int = -1) -> PricedStep:
+    """Return the time of a recording in a trace, by default of the last."""
+    body, _, end = f"\n{path.read_text()}".split("\nbegin\n")[1:][number].partition("\nend ")
     facts = json.loads(end.partition("\n")[0])
     replay = _Replay()
     for line in body.splitlines():

@@ -4,9 +4,10 @@ It runs with the tokenmill of this checkout or of an earlier one.
 """
 
 import contextlib
+import importlib
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 from unittest import mock
 
@@ -22,7 +23,7 @@ from tokenmill.api.estimates import estimate_jobs
 from tokenmill.kernels import flash
 from tokenmill.models.presets import preset
 from tokenmill.parallel import collectives, expert_parallel
-from tokenmill.training.learner import build_learner
+from tokenmill.training.learner import Learner, build_learner
 from tokenmill.training.loader import Batch
 from tokenmill.training.trainer_config import TrainerConfig
 
@@ -49,7 +50,7 @@ def _earlier_exchange_counts(self: Any, counts: Tensor) -> Tensor:
     return arriving
 
 
-def _trace_pretraining(name: str, overrides: Sequence[str]) -> None:
+def _trace_pretraining(name: str, overrides: Sequence[str], build: Callable[..., Learner]) -> None:
     recipe = recipes.load_recipe(name, overrides, need_inputs=False)
     [job] = [each for each in recipe.jobs if each.name == "train"]
     others = {each.name for each in recipe.jobs} - {"train"}
@@ -64,7 +65,7 @@ def _trace_pretraining(name: str, overrides: Sequence[str]) -> None:
     loader.batch = lambda _: Batch(
         inputs=ids, labels=ids, documents=documents if config.mask_documents else None
     )
-    learner = build_learner(config, model, world, loader, initialise=False)
+    learner = build(config, model, world, loader, initialise=False)
     learner.learn(config.num_steps - 1, overlap=True)
     facts = {
         "tokens": config.batches.step(config.num_steps).batch_size * config.seq_len / num_gpus,
@@ -134,10 +135,13 @@ def main(recipe: str, overrides: Sequence[str]) -> None:
         mock.patch.object(expert_parallel.Exchange, "_exchange_counts", _earlier_exchange_counts).start()
     else:
         one_rank.load_experts_evenly()
-    if recipe == "sft":
-        _trace_sft(overrides)
-    else:
-        _trace_pretraining(recipe, overrides)
+    # Earlier releases have no first-step check.
+    checks = importlib.import_module("bench.gpu_step_check") if "NULL_GPU_CHECK" in os.environ else None
+    with checks.tracing_check() if checks else contextlib.nullcontext():
+        if recipe == "sft":
+            _trace_sft(overrides)
+        else:
+            _trace_pretraining(recipe, overrides, checks.build_checked_learner if checks else build_learner)
     os._exit(0)  # torch's threads would wait for ranks that do not exist
 
 

@@ -1,0 +1,63 @@
+"""Alignment jobs check the first passes of their models, and keep their results."""
+
+import numpy as np
+import pytest
+import torch
+from first_step_ranks import align, faulty_swiglu
+from lib.alignment_jobs import METHODS, metrics_of, run_job
+from lib.parity_runs import TWO_RANKS
+from lib.ranks import pool, succeeded
+
+from tokenmill import checkpoint, values
+from tokenmill.alignment import first_step
+from tokenmill.kernels.checking.verdicts import forcing_checks, read_verdicts
+
+OPTIONS = {"batch_size": 4, "num_steps": 2, "learning_rate": 0.01, "heldout_examples": 2}
+
+
+def stored(folder):
+    [url] = folder.glob("progress/first_step_check/*")
+    return {subject.rpartition("-")[0]: each for subject, each in read_verdicts(str(url)).items()}
+
+
+@pytest.mark.slow_except("qlora")
+@pytest.mark.parametrize("method", ["sft", "qlora", "dpo", "reward model", "grpo", "ppo, lora", "distill"])
+def test_a_job_with_a_faulty_kernel_gives_the_bits_of_a_sound_one(method, small, tmp_path):
+    module, kind, config = METHODS[method]
+    sound = run_job(module, config | OPTIONS, tmp_path / "sound", **small[kind])
+    with forcing_checks(), faulty_swiglu("backward"):
+        checked = run_job(module, config | OPTIONS, tmp_path / "checked", **small[kind])
+    verdicts = stored(tmp_path / "checked").values()
+    assert [each.off for each in verdicts if each.outcome != "passed"] == [("swiglu",)]
+    port = "reward_model" if method == "reward model" else "checkpoint"
+    weights = (checkpoint.open_pieces(each[port]).tensors() for each in (checked, sound))
+    torch.testing.assert_close(*weights, rtol=0, atol=0)
+    assert [each["loss"] for each in metrics_of(checked)] == [each["loss"] for each in metrics_of(sound)]
+
+
+def test_a_job_that_only_scores_is_checked_too_even_with_little_memory(small, tmp_path, monkeypatch):
+    monkeypatch.setattr(first_step, "_fits_plain", lambda fit, divisor, recomputes: divisor > 1)
+    with forcing_checks(), faulty_swiglu("forward"):
+        run_job("reference", {}, tmp_path, **small["preferences"])
+    assert stored(tmp_path)["scoring-tokens"].off == ("swiglu",)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["sft", "qlora", "dpo"])
+@pytest.mark.parametrize("layout", ["dp+zero1", "fsdp", "tp+sp", "pp-1f1b", "cp-zigzag"])
+def test_every_layout_passes_and_keeps_its_gradients(method, layout, small, tmp_path):
+    module, kind, config = METHODS[method]
+    case = TWO_RANKS[layout]
+    config = config | OPTIONS | {"parallel": values.plain(case.parallel), "microbatch_tokens": 16}
+    if method == "sft":  # a data parallel rank then has no example
+        config["batch_size"] = 1
+    checked, other = (
+        succeeded(
+            pool(2).run(align, name == "a", module, config, tmp_path / name, small[kind], mesh=case.mesh)
+        )
+        for name in "ab"
+    )
+    np.testing.assert_equal(checked, other)
+    assert {name: each.outcome for name, each in stored(tmp_path / "a").items()} == {
+        "learning-tokens": "passed"
+    }

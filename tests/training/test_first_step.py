@@ -1,0 +1,258 @@
+"""The first-step check finds faulty fast paths, changes no result, and is remembered."""
+
+import itertools
+import logging
+import math
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+import torch
+from first_step_ranks import check, check_layout, faulty_swiglu, train_checked
+from lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, gpu_paths, make_learner
+from lib.ranks import pool, succeeded
+from training_programs import MODEL, changed, one_world
+from training_runs import files, metrics, one
+
+from tokenmill.kernels.checking import verdicts
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, is_on, off_now, turned_off
+from tokenmill.kernels.checking.search import find_faulty
+from tokenmill.kernels.checking.verdicts import forcing_checks, read_verdicts, verdicts_url
+from tokenmill.models.experts import Router
+from tokenmill.operations.training_labels import collect_events
+from tokenmill.parallel.linear import OwnMatmuls
+from tokenmill.training.first_step import check as comparison
+from tokenmill.training.first_step import job, pretraining
+from tokenmill.training.first_step.sketches import Reference, Sketches
+from tokenmill.training.optimization.fp8 import use_fp8
+from tokenmill.training.parallel_config import ParallelConfig
+
+SMALL = replace(MODEL, vocab_size=131, num_layers=1)
+CONFIG = changed(model=replace(MODEL, num_layers=1), num_steps=2, batch_size=4)
+LAYOUTS = TWO_RANKS | FOUR_RANKS
+
+
+def small_learner(model=SMALL, dtype=torch.float32):
+    return make_learner(one_world(), model, ParallelConfig(), dtype)
+
+
+def stored(folder):
+    [url] = folder.glob("progress/first_step_check/*")
+    return read_verdicts(str(url))
+
+
+def shards(folder):
+    return {name: data for name, data in files(folder, 2).items() if name.endswith(".safetensors")}
+
+
+def test_the_search_finds_any_two_faulty_paths():
+    for pair in itertools.combinations(list(FAST_PATHS)[::3], 2):
+        assert find_faulty(lambda pair=pair: 9.0 * any(map(is_on, pair)), FAST_PATHS, 9.0) == pair
+    assert not off_now()
+
+
+def test_the_search_checks_a_kernel_that_takes_over_from_a_faulty_one():
+    assert find_faulty(lambda: math.nan if is_on("fla") or is_on("ssd") else 0, ["fla"], math.nan) == (
+        "ssd",
+        "fla",
+    )
+
+
+def test_the_kernel_whose_rounding_tips_a_fault_over_the_limit_is_not_blamed():
+    assert find_faulty(lambda: 0.95 * is_on("norm") + 0.1 * is_on("rope"), ["norm", "rope"], 1.05) == (
+        "norm",
+    )
+
+
+def test_no_path_is_blamed_if_plain_mode_differs_from_itself():
+    assert find_faulty(lambda: 9.0, ["norm"], 9.0) == ()
+
+
+def test_sketches_estimate_distances_and_see_one_row_among_thousands():
+    values, noise = torch.randn(2, 4096, 64, generator=torch.Generator().manual_seed(0))
+    expected, found = Sketches(), Sketches()
+    expected.add_tokens("rows", values)
+    expected.add_gradient("w", values, 1)
+    found.add_tokens("rows", torch.cat([values[:-1], -values[-1:]]))
+    found.add_gradient("w", 2 * (values + 0.1 * noise), 2)
+    reference = Reference(expected, one_world().everyone, 0.0)
+    assert reference.measure_deviations(found) == pytest.approx(
+        {"rows": 2, "the gradient of w": 0.1}, rel=0.4
+    )
+    assert reference.locate("rows", found) == "rows at token 4095 of rank 0"
+
+
+@pytest.mark.slow_except("last row", "raises in backward")
+@pytest.mark.parametrize(
+    "fault", ["forward", "backward", "direction", "last row", "nan", "raises", "raises in backward"]
+)
+def test_a_faulty_kernel_is_named(fault):
+    with faulty_swiglu(fault):
+        verdict = check(small_learner())
+    assert (verdict.outcome, verdict.off) == ("faulty", ("swiglu",))
+
+
+def test_a_matmul_that_overwrites_its_bucket_is_named():
+    real = OwnMatmuls.weight_gradient
+
+    def overwrite(self, grad, rows, target):
+        return real(self, grad, rows, target and (target[0], False))
+
+    with gpu_paths(), mock.patch.object(OwnMatmuls, "weight_gradient", overwrite):
+        assert check(small_learner()).off == ("fused_accumulation",)
+
+
+def test_a_matrix_of_zeros_hides_no_fault_and_stays_zero():
+    learner = small_learner()
+    down = learner.model.chunks[0].layers["0"].mlp.down.weight.detach().zero_()
+    with faulty_swiglu("backward"):
+        assert check(learner).off == ("swiglu",)
+    assert not down.any()
+
+
+def test_a_mismatch_that_does_not_come_again_leads_to_plain_mode():
+    calls = itertools.count()
+    with faulty_swiglu("forward", lambda: is_on("swiglu") and not next(calls)):
+        verdict = check(small_learner())
+    assert (verdict.outcome, verdict.off) == ("unexplained", tuple(FAST_PATHS))
+
+
+@pytest.mark.parametrize(("fault", "in_plain"), [("nan", True), ("memory", True), ("memory", False)])
+def test_without_a_result_nothing_is_blamed_and_the_training_goes_on(fault, in_plain):
+    learner = small_learner()
+    with faulty_swiglu(fault, lambda: is_on("swiglu") != in_plain):
+        verdict = check(learner)
+    assert (verdict.outcome, verdict.off) == ("unchecked", ())
+    assert learner.learn(1).gradient_norm == small_learner().learn(1).gradient_norm
+
+
+def test_experts_that_tie_raise_no_alarm():
+    learner = small_learner(replace(MODELS["moe"], num_layers=2))
+    [experts] = learner.model.experts()
+    experts.router.weight.detach().fill_(0.01)
+    choose = Router._top_experts
+
+    def round_otherwise(self, scores):
+        return choose(self, scores + torch.arange(4) * (1e-6 if is_on("wide_matmul") else -1e-6))
+
+    with mock.patch.object(Router, "_top_experts", round_otherwise):
+        assert check(learner).outcome == "passed"
+
+
+def test_a_model_that_amplifies_rounding_raises_no_alarm(monkeypatch):
+    learner = small_learner(replace(SMALL, num_layers=3), torch.bfloat16)
+    for name, weight in learner.model.chunks[0].named_parameters():
+        if ".attention." in name:  # sharp attention, as after a long training
+            weight.detach().mul_(30)
+
+    def round_once(gate, up):
+        exact = torch.float32 if is_on("swiglu") else gate.dtype
+        return (torch.nn.functional.silu(gate.to(exact)) * up.to(exact)).to(gate.dtype)
+
+    monkeypatch.setattr("tokenmill.models.transformer.swiglu", round_once)
+    assert check(learner).outcome == "passed"
+    monkeypatch.setattr(comparison, "_MAX_NOISE_PASSES", 0)
+    assert check(learner).outcome == "faulty"
+
+
+@pytest.mark.slow
+def test_fp8_raises_no_alarm():
+    with gpu_paths():
+        learner = small_learner(replace(SMALL, num_layers=4), torch.bfloat16)
+        use_fp8(learner.model)
+        assert check(learner).outcome == "passed"
+
+
+@pytest.mark.slow_except("dp+zero1")
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_every_layout_passes_and_keeps_its_bits(layout):
+    case = LAYOUTS[layout]
+    results = pool(case.mesh.world_size).run(check_layout, "hybrid", case.parallel, "none", mesh=case.mesh)
+    [verdict] = set(succeeded(results))
+    assert verdict.outcome == "passed"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("layout", "fault", "path"),
+    [
+        *(
+            (layout, "backward", "swiglu")
+            for layout in ("fsdp", "zero2", "tp", "pp-interleaved", "cp-zigzag")
+        ),
+        ("dp+zero1", "nan", "swiglu"),
+        ("dp+zero1", "late gather", "overlap"),
+    ],
+)
+def test_all_ranks_agree_on_a_fault(layout, fault, path):
+    case = LAYOUTS[layout]
+    [verdict] = set(succeeded(pool(2).run(check_layout, "llama tied", case.parallel, fault, mesh=case.mesh)))
+    assert verdict.off == (path,)
+
+
+def test_a_job_warns_falls_back_and_remembers(tmp_path, inputs, caplog):
+    folder = tmp_path / "jobs/train"
+    spy = mock.patch.object(job, "check_workload", wraps=job.check_workload)
+    random_state = torch.get_rng_state()
+    with forcing_checks(), faulty_swiglu("backward"), spy as checks:
+        assert one(folder, inputs, CONFIG, stop_after=1).stopped
+        outcome = one(folder, inputs, CONFIG)
+        assert torch.equal(torch.get_rng_state(), random_state)
+        with faulty_swiglu("none"):
+            sound = one(tmp_path / "sound", inputs, replace(CONFIG, check_first_step=False))
+    assert checks.call_count == 1
+    assert not off_now()
+    assert shards(folder) == shards(tmp_path / "sound")
+    for ours, theirs in zip(metrics(outcome, folder), metrics(sound, tmp_path / "sound"), strict=True):
+        assert all(ours[key] == theirs[key] for key in ("loss", "gradient_norm", "heldout_loss"))
+    [event] = collect_events(str(tmp_path), 5)["recent"]
+    assert event["details"]["off"] == ["swiglu"]
+    assert caplog.text.count("without swiglu (the SwiGLU kernel)") == 2
+
+
+def test_little_memory_shortens_the_check_and_recomputes_after_a_fallback(tmp_path, inputs, caplog):
+    config = replace(CONFIG, mask_documents=True)
+    caplog.set_level(logging.INFO)
+    for name, least in (("short", 2), ("none", math.inf)):
+        fits = mock.patch.object(
+            pretraining, "_predict_fit", return_value=lambda divisor, _, least=least: divisor >= least
+        )
+        with forcing_checks(), faulty_swiglu("forward" if name == "short" else "none"), fits:
+            one(tmp_path / name, inputs, config)
+    assert "takes 1/2 of each sequence" in caplog.text
+    assert caplog.text.count("every block is now recomputed") == 1
+    assert stored(tmp_path / "none")["training"].outcome == "unchecked"
+    assert shards(tmp_path / "short") == shards(tmp_path / "none")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "in_plain", "outcomes"),
+    [
+        ("raises", False, {"swiglu": "faulty", "training": "passed"}),
+        ("memory", True, {"training": "unchecked"}),
+    ],
+)
+def test_an_error_in_a_gang_costs_one_attempt(fault, in_plain, outcomes, tmp_path, inputs):
+    first, second = (
+        pool(2).each(train_checked, fault, in_plain, str(tmp_path), inputs, CONFIG, attempt, {}, 2)
+        for attempt in ("a0", "a1")
+    )
+    assert all(isinstance(each, Exception) for each in first)
+    succeeded(second)
+    assert {subject: each.outcome for subject, each in stored(tmp_path).items()} == outcomes
+
+
+def test_a_verdict_holds_only_for_its_gpu_software_layout_and_options(monkeypatch):
+    def url(setup="tp=1"):
+        return verdicts_url("job", torch.device("cpu"), setup)
+
+    urls = [url(), url(), url("tp=2")]
+    with turned_off(["rope"]):
+        urls.append(url())
+    monkeypatch.setattr(verdicts, "device_model", lambda _: "H200")
+    urls.append(url())
+    monkeypatch.setattr(verdicts, "_describe_software", verdicts._describe_software.__wrapped__)
+    monkeypatch.setattr(torch, "__version__", "9.0")
+    assert urls[0] == urls[1]
+    assert len({*urls, url()}) == 5
