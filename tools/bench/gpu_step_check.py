@@ -22,10 +22,12 @@ from tokenmill.training.trainer_config import TrainerConfig
 __all__ = ["build_checked_learner", "tracing_check"]
 
 
-def build_checked_learner(config: TrainerConfig, *arguments: Any, **options: Any) -> Learner:
+def build_checked_learner(
+    config: TrainerConfig, model: Any, world: Any, loader: Any, **options: Any
+) -> Learner:
     """Return ``build_learner``'s result after the check that a training begins with."""
-    learner = build_learner(config, *arguments, **options)
-    check_pretraining(config, task_of(Path("train").absolute(), {}), learner, 1)
+    learner = build_learner(config, model, world, loader, **options)
+    check_pretraining(config, task_of(Path("train").absolute(), {}), world, learner, 1)
     return learner
 
 

@@ -189,7 +189,7 @@ class _TrainingLoop:
         self._tracked.log_records(self._checkpointer.metrics)
         self._tracked.log_records(self._hook.earlier_records(step))
         self._learner.start(self._task, has_new_tokens=self._data.has_new_tokens)
-        check_pretraining(self._config, self._task, self._learner, step + 1)
+        check_pretraining(self._config, self._task, self._world, self._learner, step + 1)
         self._comparison.measure_before(step)
         if self._comparison.first[:1] == [step]:
             point = {"consumed_tokens": self._batches.consumed_tokens(step)}

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from tokenmill.errors import TokenmillError
+from tokenmill.errors import GpuMemoryError, TokenmillError
 from tokenmill.executors.job import Task
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, in_plain_mode, is_off, turn_off
 from tokenmill.kernels.checking.verdicts import (
@@ -123,8 +123,17 @@ class JobCheck:
             with self._task.doing(name, name), reporting_compilations(lambda: self._task.tell(name)):
                 yield
         except Exception as error:
-            if self._everyone.size > 1 and not isinstance(error, TokenmillError):
-                self._spare_next_attempt(subject, error)
+            if self._everyone.size == 1 or isinstance(error, TokenmillError):
+                raise
+            self._spare_next_attempt(subject, error)
+            if isinstance(error, torch.OutOfMemoryError) and in_plain_mode():
+                # Without a cause, so that the job does not take smaller options for a pass that no step has.
+                raise GpuMemoryError(
+                    "the GPU ran out of memory in plain mode",
+                    where=name,
+                    got=str(error),
+                    fix="none is needed: the next attempt leaves out the check",
+                ) from None
             raise
 
     def _spare_next_attempt(self, subject: str, error: Exception) -> None:

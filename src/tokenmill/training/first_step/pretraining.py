@@ -6,14 +6,14 @@ from dataclasses import replace
 
 from tokenmill.executors.job import Task
 from tokenmill.kernels.checking.verdicts import is_check_due
-from tokenmill.parallel.collectives import gather_objects
+from tokenmill.parallel.collectives import World
 from tokenmill.training.first_step.job import FitsPlain, JobCheck
 from tokenmill.training.first_step.passes import Workload, batch_workload
 from tokenmill.training.learner import Learner
 from tokenmill.training.loader import Batch
 from tokenmill.training.parallel_model import ParallelModel
-from tokenmill.training.planning.calibration import describe_gpu
-from tokenmill.training.planning.fitting import MAX_SHARE, usable_bytes
+from tokenmill.training.planning.fitting import MAX_SHARE
+from tokenmill.training.planning.job_start import gather_gpu_limits
 from tokenmill.training.planning.memory import memory_of, worst
 from tokenmill.training.planning.spec import build_spec
 from tokenmill.training.trainer_config import TrainerConfig
@@ -22,7 +22,7 @@ from tokenmill.values import plain
 __all__: list[str] = []
 
 
-def check_pretraining(config: TrainerConfig, task: Task, learner: Learner, step: int) -> None:
+def check_pretraining(config: TrainerConfig, task: Task, world: World, learner: Learner, step: int) -> None:
     """Check the first microbatch of the step that comes next, if that is due. A collective."""
     model = learner.model
     if not (config.check_first_step and is_check_due(model.device)) or step > config.num_steps:
@@ -39,7 +39,7 @@ def check_pretraining(config: TrainerConfig, task: Task, learner: Learner, step:
         model.set_seq_len(config.seq_len)
 
     setup = [plain(config.parallel), config.microbatch_size, config.dtype, config.products, config.fp8]
-    checks = JobCheck(task, model.layout.everyone, setup, _predict_fit(config, task, model))
+    checks = JobCheck(task, model.layout.everyone, setup, _predict_fit(config, task, world, model))
     checks.check("training", model, open_workload)
 
 
@@ -51,12 +51,12 @@ def _shorten(batch: Batch, seq_len: int) -> Batch:
     )
 
 
-def _predict_fit(config: TrainerConfig, task: Task, model: ParallelModel) -> FitsPlain:
-    if model.device.type != "cuda":
+def _predict_fit(config: TrainerConfig, task: Task, world: World, model: ParallelModel) -> FitsPlain:
+    gpus = gather_gpu_limits(task, world, wants_triton=config.triton)
+    if gpus is None:
         return lambda divisor, recomputes: True
     everyone = model.layout.everyone
-    gpu = describe_gpu(task.hardware, model.device)
-    usable = min(gather_objects(usable_bytes(gpu.memory_bytes, gpu.reserved_bytes), everyone))
+    usable = gpus.budget.limit_bytes
     unit = 2 * config.parallel.cp * config.parallel.tp
     if model.config.recurrent is not None:
         unit *= model.config.recurrent.min_chunk_len
