@@ -12,6 +12,7 @@ from lib.vllm_policies import logprob_error, write_policy
 from lib.vllm_stand_in import COMMAND
 
 from tokenmill.errors import ConfigError, EndpointError, InputError
+from tokenmill.inference.batch.server import Server, ServerConfig
 from tokenmill.inference.vllm_config import VllmConfig
 from tokenmill.inference.vllm_server import TokenRequest, VllmServer, read_samples
 
@@ -89,3 +90,27 @@ def test_reserved_arguments_are_refused(arguments):
     assert VllmConfig(arguments="--enable-expert-parallel -q fp8 --model-impl vllm --max-logprobs -1")
     with pytest.raises(ConfigError, match="arguments"):
         VllmConfig(arguments=arguments)
+
+
+def test_vllm_finds_the_programs_of_its_environment(tmp_path, caplog):
+    (tmp_path / "bin").mkdir()
+    for name, text in (("vllm", "ninja"), ("ninja", "echo WARNING from its own ninja")):
+        (tmp_path / "bin" / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / "bin" / name).chmod(0o700)
+    (tmp_path / "link").symlink_to(tmp_path / "bin/vllm")
+    config = VllmConfig(command=str(tmp_path / "link"))
+    with VllmServer(config, task_of(tmp_path, {}), 8) as server, pytest.raises(EndpointError):
+        server.sample(write_policy(tmp_path / "policy", 0), [REQUEST])
+    assert "from its own ninja" in caplog.text
+
+
+def test_the_warnings_of_a_healthy_server_are_logged_once(tmp_path, caplog):
+    script = f"echo WARNING weights left out $VLLM_API_KEY; seq 999; touch {tmp_path}/ready; exec sleep 600"
+    server = Server(ServerConfig(command=f"sh -c '{script}'"), key="0123456789abcdef")
+    try:
+        server.wait("", is_ready=lambda _: (tmp_path / "ready").exists())
+        assert "\n999" in caplog.text
+    finally:
+        server.close()
+    assert caplog.text.count("weights left out") == 1
+    assert "0123456789abcdef" not in caplog.text

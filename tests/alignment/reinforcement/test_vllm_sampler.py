@@ -13,17 +13,20 @@ from lib.vllm_policies import write_policy
 from lib.vllm_stand_in import COMMAND
 from typer.testing import CliRunner
 
-from tokenmill import recipes
+from tokenmill import recipes, system
 from tokenmill.alignment.examples import Answer, Example
-from tokenmill.alignment.reinforcement import rollouts
+from tokenmill.alignment.reinforcement import rollouts, vllm_sampler
 from tokenmill.alignment.reinforcement.experience import Experience, correct_mismatch, policy_loss
+from tokenmill.alignment.reinforcement.on_policy import OnPolicy
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, TrainingError
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.inference.vllm_config import check_model
+from tokenmill.executors.named_files import load_hardware
+from tokenmill.executors.planning.estimate import EstimateRequest
+from tokenmill.inference.vllm_config import VllmConfig, check_model
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.presets import preset
 from tokenmill.recipes import load_recipe
@@ -170,3 +173,47 @@ def test_a_failed_trainer_is_tried_again_with_other_servers(command, is_retried,
         nodes = lay_out(recipe, str(tmp_path))
         prepare_run(recipe, str(tmp_path), nodes, retry_failed=False, is_successor=False)
     assert released == (["policy"] if is_retried else [])
+
+
+@pytest.mark.parametrize("folder", ["", "/dev/shm", "/tmp/own", "/ram/own", "/ram/disk/own", "/ramp"])
+def test_weights_in_a_folder_in_memory_are_counted(folder, monkeypatch):
+    mounts = {"/": "ext4", "/ram": "tmpfs", "/ram/disk": "xfs"}
+    text = "".join(f"1 1 0:1 / {path} rw - {kind} none rw\n" for path, kind in mounts.items())
+    monkeypatch.setattr(system, "_read_text", lambda _: text)
+    monkeypatch.setattr(vllm_sampler, "sizes_at", lambda _: preset("llama-32b", 128_256))
+    request = EstimateRequest(num_tasks=1, gpus=1, hardware=load_hardware("h100"), job="rollouts")
+    found = vllm_sampler.estimate_vllm(VllmConfig(weights_folder=folder), OnPolicyConfig(), request)
+    is_counted = found.host_bytes["rollouts"] > found.values["weights_bytes"]
+    assert is_counted == (folder not in ("/ram/disk/own", "/ramp"))
+
+
+@pytest.mark.parametrize(
+    ("mismatches", "warned"), [((0.015, 0.03, 0.2, 0.25, 0.45), [3, 5]), ((1e-6, 0.02), []), ((0.1, 0.2), [])]
+)
+def test_a_mismatch_far_above_the_first_one_is_reported(mismatches, warned, tmp_path, caplog):
+    method = OnPolicy.__new__(OnPolicy)
+    method._config = OnPolicyConfig()
+    method._session = SimpleNamespace(task=task_of(tmp_path, {}))
+    method.state = {}
+    for step, mismatch in enumerate(mismatches, 1):
+        method._check_mismatch(mismatch, step, is_stale=step > 1)
+    assert [text.partition(":")[0] for text in caplog.messages] == [f"step {step}" for step in warned]
+
+
+@pytest.mark.parametrize("num_ranks", [6, 8])
+def test_the_plan_adds_up_the_gpus_of_trainer_and_server(num_ranks, tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3,4,5,6,7")
+    write_sizes(tmp_path / "model", preset("llama-8b", 128_256))
+    write_model(tmp_path / "small")
+    (tmp_path / "small/tokenizer.json").rename(tmp_path / "model/tokenizer.json")
+    (tmp_path / "rows.jsonl").write_text('{"question": "1 + 1", "answer": 2}\n')
+    settings = [f"inputs.model={tmp_path}/model", f"inputs.problems={tmp_path}/rows.jsonl"]
+    settings += [
+        "jobs.examples.config.chat_template=plain",
+        f"jobs.policy.resources+={{tasks: {num_ranks}, gpus: 1}}",
+    ]
+    settings += ["jobs.policy.config.rollouts+={sampler: vllm, num_parts: 2}"]
+    command = ["plan", "verifiable-rewards", f"--run-dir={tmp_path}/run", "--executor=processes"]
+    done = CliRunner().invoke(app, [*command, *(f"--set={each}" for each in settings)])
+    assert bool(done.exit_code) == (num_ranks == 8), done.output
+    assert ("jobs.policy.resources.tasks=7" in f"{done.output} {done.exception}") == (num_ranks == 8)

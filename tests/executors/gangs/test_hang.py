@@ -114,3 +114,17 @@ def test_the_watch_names_the_rank_that_does_not_answer(
     assert "rank 1 does not answer" in errors[0].got
     assert task.findings["hangs"] == [1]
     assert task.signs == MIN_SAMPLES + 1
+
+
+def test_larger_work_gets_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0.0
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    pace = Pace()
+    pace.expect(factor=10, least_seconds=3)
+    for _ in range(MIN_SAMPLES):
+        with pace.doing("sampling", "answers", 4000):
+            now += 2
+            pace.resize(40)
+    sizes = (1, 40, 4000, float("inf"))
+    allowed = [pace.allowed_seconds(TimedActivity("sampling", "answers", size)) for size in sizes]
+    assert allowed == [20, 20, 2000, float("inf")]

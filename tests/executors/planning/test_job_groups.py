@@ -89,7 +89,16 @@ def test_samplers_get_the_room_beside_their_trainer(plan, tmp_path, ranks, count
     sampler = make_job(tmp_path, "sample", count=count, resources={"gpus": gpus}, trainer="train")
     recipe = make_recipe(sampler, make_job(tmp_path, "train", ranks=ranks, resources={"gpus": 1}))
     assert [group.num_nodes for group in plan(recipe)[0].groups] == num_nodes
-    assert not plan(recipe, whole_nodes=False)[0].groups
+    assert [group.num_nodes for group in plan(recipe, whole_nodes=False)[0].groups] == num_nodes
+
+
+@pytest.mark.parametrize(
+    ("segments", "words"), [(1, "use 5 of the 8 GPUs"), (2, "cannot share an allocation")]
+)
+def test_gpus_that_a_trainer_and_its_sampler_leave_idle_are_named(plan, tmp_path, caplog, segments, words):
+    trainer = make_job(tmp_path, "idle", ranks=4, resources={"gpus": 1, "segments": segments})
+    plan(make_recipe(trainer, make_job(tmp_path, "sample", resources={"gpus": 1}, trainer="idle")))
+    assert words in caplog.text
 
 
 @pytest.mark.slow

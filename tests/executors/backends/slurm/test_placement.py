@@ -27,6 +27,7 @@ from tokenmill.executors.events import count_events
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import GangPart, Job, Recipe, Resources, Sharding
 from tokenmill.executors.launch import launches_of
+from tokenmill.executors.planning.sizes import leave_open
 from tokenmill.executors.run_state import folders_of, missing_log_hint, recipe_status
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting.episodes import WaitEpisode
@@ -581,3 +582,41 @@ def test_a_refused_run_resumes_without_a_long_pause_or_stale_advice(centre, tmp_
     start()
     assert pauses == [0.000001]
     assert "tokenmill resume" not in str(collect_events(run, 5))
+
+
+def limit_user(centre, tres):
+    centre.config["AccountingStorageEnforce"] = "associations,limits,qos"
+    centre.answers["qos"] = "|".join({"name": "fast", "maxtrespu": tres}.get(key, "") for key in QOS_COLUMNS)
+
+
+@pytest.mark.parametrize(
+    ("cores", "tres", "resources", "expected"),
+    [
+        (64, "", {"tasks": 32, "gpus": 1}, 4),
+        (64, "", {"gpus": 2}, 8),
+        (64, "", {"tasks": 32, "gpus": 1, "cpus": 1}, 1),
+        (64, "cpu=70", {"tasks": 32, "gpus": 1}, 2),
+        (8, "", {"tasks": 32, "gpus": 1}, 2),
+        (16, "", {"tasks": 36, "gpus": 1}, 3),
+        (2, "", {"tasks": 2, "gpus": 1}, 1),
+    ],
+)
+def test_a_gpu_gets_four_cores_if_there_are_enough(centre, tmp_path, cores, tres, resources, expected):
+    centre.answers["--format=%R|%c|%m|%G|%D|%f"] = f"gpu|{cores}|512000|gpu:4|9|h100\n"
+    limit_user(centre, tres)
+    loaded = leave_open(job(**resources), None, resources.keys())
+    executor = SlurmExecutor(site_from(SECTIONS))
+    [preview] = preview_recipe(recipe(loaded), str(tmp_path / "run"), executor)
+    run_recipe(recipe(loaded), str(tmp_path / "run"), executor, detach=True)
+    assert flags_in(preview.scripts[0])["cpus-per-task"] == centre.queue[0]["cpus-per-task"] == str(expected)
+    assert preview.identity == lay_out(recipe(job(**resources)), str(tmp_path / "other"))["clean"].identity
+
+
+@pytest.mark.parametrize(("tres", "ranks"), [("", 36), ("gres/gpu=4", 4)])
+def test_a_trainer_must_leave_a_gpu_for_its_sampler(centre, tmp_path, tres, ranks):
+    limit_user(centre, tres)
+    sampler = make_job(tmp_path, "s", resources={"gpus": 1}, trainer="t")
+    policy = SlurmExecutor(site_from(SECTIONS)).limit_policy
+    with pytest.raises(SubmissionError, match=rf"(?s)must run at once.*t.resources.tasks={ranks - 1}"):
+        policy.admit([job("t", tasks=ranks, gpus=1), sampler])
+    assert not policy.admit([job("t", tasks=ranks - 1, gpus=1), sampler])
