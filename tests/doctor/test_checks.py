@@ -6,16 +6,24 @@ from typing import Any
 
 import pytest
 import torch
+from lib.tasks import new_task
 from typer.testing import CliRunner
 
 from tokenmill import cli
+from tokenmill.doctor.evidence import Evidence
+from tokenmill.doctor.findings import find
 from tokenmill.doctor.gang_size import gang_size
+from tokenmill.doctor.journal import CheckJournal
 from tokenmill.doctor.kernel_checks import KernelCase, compare, kernel_cases
+from tokenmill.doctor.model_checks import check_alone
 from tokenmill.doctor.pairs import network_partners, node_partners
 from tokenmill.doctor.workloads import layouts, parity_training
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.sites.site import Site
+from tokenmill.kernels.checking.fast_paths import is_on
+from tokenmill.models.transformer import MLP
+from tokenmill.parallel.parts import has_own_bucket
 from tokenmill.training.parallel_config import check
 
 CPU = torch.device("cpu")
@@ -95,6 +103,26 @@ def test_every_layout_is_valid_for_its_number_of_ranks(is_gpu: bool) -> None:
             config = parity_training(world_size, is_gpu=is_gpu, has_experts=layout.ep > 1)
             count = config.batch_size // layout.mesh(world_size).dp
             check(layout, config.model, seq_len=config.seq_len, num_microbatches=[count])
+
+
+@pytest.mark.parametrize("world_size", [2, 3, 8, 12, 16, 24, 64, 512])
+def test_a_layout_on_gpus_has_direct_buckets_over_a_whole_node(world_size: int) -> None:
+    model = parity_training(world_size, is_gpu=True, has_experts=False).model
+    sharded = [each for each in layouts(world_size).values() if each.sharding == "parameters"]
+    sizes = [each.shard_group_size or world_size for each in sharded]
+    shape = model.intermediate_size, model.hidden_size
+    assert max(size for size in sizes if has_own_bucket(shape, size)) >= min(world_size, 8)
+
+
+def test_a_kernel_that_is_wrong_on_every_device_differs_from_the_reference(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sound = MLP.forward
+    monkeypatch.setattr(MLP, "forward", lambda *args, **more: sound(*args, **more) * (1 + is_on("swiglu")))
+    journal = CheckJournal(new_task(tmp_path))
+    check_alone(journal, 1, CPU, "float32")
+    [finding] = find(Evidence(world_size=1, records=[journal.record]))
+    assert "fast paths (dense): deviates" in finding.text
 
 
 def test_sound_kernels_keep_well_within_the_tolerance_of_bfloat16() -> None:

@@ -1,5 +1,7 @@
 """Programs that the tests of this folder run on every rank."""
 
+import contextlib
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -7,12 +9,17 @@ from unittest import mock
 import torch
 
 from tokenmill.checkpoint import open_folder
+from tokenmill.doctor.recipe.random_inputs import UntrainedCheckpoint
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, Score
 from tokenmill.inference.generation.batching import Batcher, TextRequest
 from tokenmill.inference.generation.decoding import Generated, Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.requests import ScoreRequest
+from tokenmill.kernels.checking.fast_paths import is_on, job_scope, off_now
+from tokenmill.kernels.checking.verdicts import forcing_checks
+from tokenmill.kernels.paged_flash import paged_attention
+from tokenmill.models.presets import preset
 from tokenmill.parallel.collectives import World
 
 SHARED = tuple(range(3, 23))
@@ -62,3 +69,32 @@ def by_gang(world: World, folder: str, values: dict[str, Any]) -> Any:
     with mock.patch("tokenmill.inference.generation.paged_model.GPU_TYPES", ("cpu",)):
         assert grown(engine) == found[2], "the decoder and the sampler of GPUs give other tokens"
     return found
+
+
+@contextlib.contextmanager
+def checking_on_cpu() -> Iterator[None]:
+    """Let engines decode and check themselves as on a GPU."""
+    as_gpu = mock.patch("tokenmill.inference.generation.paged_model.GPU_TYPES", ("cpu",))
+    with as_gpu, forcing_checks(), job_scope():
+        yield
+
+
+def wrong_paged_attention(fault: Callable[[torch.Tensor], torch.Tensor]) -> Any:
+    """Return a patch by which that fast path changes its last row."""
+
+    def attend(*inputs: Any) -> torch.Tensor:
+        result = paged_attention(*inputs)
+        if is_on("paged_attention"):
+            result[-1] = fault(result[-1])
+        return result
+
+    return mock.patch("tokenmill.inference.gpu.attention.paged_attention", attend)
+
+
+def check_by_gang(world: World) -> Any:
+    """Return what is off after a check in which the last rank has a wrong kernel."""
+    source = UntrainedCheckpoint(preset("test", vocab_size=64), world.device)
+    engine = Engine.from_checkpoint(source, EngineConfig(dtype="float64", seq_len=32), world)
+    with checking_on_cpu(), wrong_paged_attention(torch.neg if world.everyone.rank else torch.clone):
+        engine.check_first_step(world.everyone)
+        return off_now()

@@ -1,7 +1,7 @@
 """The ranks of a job, connected, with its models and examples."""
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
@@ -179,10 +179,21 @@ def _fit(options: ModelOptions, task: Task, world: World, gpus: GpuLimits) -> tu
     # the ranks share the files, of which there may be thousands
     urls = [piece.url for piece in task.inputs("examples")][task.rank :: task.world_size]
     lengths = gather_objects(max_tokens_of(urls), world.everyone)
+    return fit_job(options, task, gpus, sizes, max(1, *lengths))
+
+
+def fit_job(
+    options: ModelOptions,
+    task: Task,
+    gpus: GpuLimits,
+    sizes: Mapping[str, TransformerConfig],
+    max_tokens: int,
+) -> tuple[Fit, MemoryChoice]:
+    """Return that choice for models of these sizes, by input, and for examples of up to ``max_tokens``."""
     asked = setup_of(
         replace(options, triton=gpus.has_triton),
         sizes,
-        max_tokens=max(1, *lengths),
+        max_tokens=max_tokens,
         world_size=task.world_size,
         is_gpu=True,
     )

@@ -395,6 +395,11 @@ def _load_hardware(recipe: Recipe, name: str, *, has_gpus: bool) -> Hardware:
     return load_hardware(name if name not in ("", _MEASURED) else default)
 
 
+def build_request(recipe: Recipe, job: Job) -> EstimateRequest:
+    """Return the resources and the origins of the inputs of a job, before any job of its recipe has run."""
+    return _request(recipe, job, "", _origins(recipe, {}))
+
+
 def _request(
     recipe: Recipe, job: Job, hardware: str, origins: Mapping[str, Mapping[str, InputOrigin]]
 ) -> EstimateRequest:

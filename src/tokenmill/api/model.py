@@ -44,6 +44,7 @@ class LoadKeywords(TypedDict, total=False):
     no_cuda_graphs: bool
     no_triton: bool
     plain: bool
+    no_check_first_step: bool
     cache_tokens: int
     cache_dtype: str
     threads: int

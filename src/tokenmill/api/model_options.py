@@ -50,6 +50,9 @@ class ModelLoadOptions:
     no_triton: Annotated[
         bool, typer.Option("--no-triton", help="Use torch's operations in place of Triton's kernels.")
     ] = False
+    no_check_first_step: Annotated[
+        bool, typer.Option("--no-check-first-step", help="On a GPU, do not compare logits with plain mode.")
+    ] = False
     plain: Annotated[
         bool, typer.Option("--plain", help="Plain mode: only stock operators of torch, and no CUDA graphs.")
     ] = False
@@ -133,6 +136,7 @@ class ModelLoadOptions:
             cuda_graphs=not self.no_cuda_graphs,
             triton=not self.no_triton,
             plain=self.plain or in_plain_mode(),  # ranks that this process starts must do as it does
+            check_first_step=not self.no_check_first_step,
             cache_tokens=self.cache_tokens,
             cache_dtype=self.cache_dtype,
             tp=self.tp,

@@ -1,6 +1,7 @@
 """``tokenmill doctor``: run the recipe ``doctor``, and judge what its ranks recorded, finished or not."""
 
 import contextlib
+import functools
 import shlex
 import signal
 import socket
@@ -15,19 +16,23 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.api.driving import with_secrets
+from tokenmill.api.estimates import build_request
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement
 from tokenmill.api.plan_view import show_plan
 from tokenmill.cli.command import Output, SetOption, command
 from tokenmill.config import Override, parse_overrides
 from tokenmill.doctor.diagnosis import Diagnosis, diagnose
-from tokenmill.doctor.evidence import Evidence, read_evidence
+from tokenmill.doctor.evidence import read_evidence
 from tokenmill.doctor.gang_size import GangSize, gang_size
 from tokenmill.doctor.hardware import hardware_text
 from tokenmill.doctor.page import doctor_page
+from tokenmill.doctor.recipe.planning import CheckPlan, plan_checks
+from tokenmill.doctor.recipe.results import RecipeResult, judge_recipe, read_job_result
 from tokenmill.doctor.submission import judge_trial
 from tokenmill.doctor.tables import kernel_table, main_tables
-from tokenmill.errors import JobError, SubmissionError
+from tokenmill.errors import ConfigError, JobError, SubmissionError
 from tokenmill.executors.backends.capabilities import HasSite
+from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.placement.access import with_trial
@@ -37,6 +42,7 @@ from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor, launches_of
+from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.executors.run_state import JobStatus
@@ -45,6 +51,7 @@ from tokenmill.html import units
 from tokenmill.operations.progress import progress
 from tokenmill.operations.tables import print_heading, print_table
 from tokenmill.operations.watch import Watcher
+from tokenmill.recipes.loading import load_without_data
 
 __all__ = ["doctor"]
 
@@ -64,6 +71,18 @@ class DoctorOptions:
     ranks_per_node: Annotated[
         int | None, typer.Option("--ranks-per-node", min=1, help="Check CPUs, with so many ranks on a node.")
     ] = None
+    recipe: Annotated[
+        str,
+        typer.Option(
+            "--recipe",
+            help="Also run the first-step check of this recipe's jobs, at their own sizes and without their "
+            "data; --set then changes it.",
+        ),
+    ] = ""
+    job: Annotated[
+        list[str] | None,
+        typer.Option("--job", help="A job of --recipe to check; repeatable. Default: all with GPUs."),
+    ] = None
     run_dir: Annotated[
         str, typer.Option("--run-dir", help="Folder of the results, on the file system of your runs.")
     ] = "runs/doctor"
@@ -77,7 +96,9 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
     placement = PlacementOptions(executor="slurm" if options.site else "processes", site=options.site)
     executor = make_executor(placement, run_dir, only_look=options.dry_run)
     site = executor.site if isinstance(executor, HasSite) else None
-    named = [each for each in parse_overrides(overrides) if each.path[-1] == "section"]
+    given = parse_overrides(overrides)
+    of_doctor = [each for each in given if not options.recipe or "doctor" in each.path[:2]]
+    named = [each for each in of_doctor if each.path[-1] == "section"]
     section = str(named[-1].value) if named else ""
     size = _find_size(site, section, options)
     trial = storage.join(run_dir, f"sbatch-refused-{started:.0f}.txt")
@@ -89,17 +110,27 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
         executor = SlurmExecutor(gang_site, only_look=options.dry_run)
     own = [Override.from_value(f"jobs.doctor.resources.{key}", n) for key, n in size.resources().items()]
     own.append(Override.from_value("jobs.doctor.config.started", str(started)))
-    recipe = recipes.load_recipe("doctor", [*own, *parse_overrides(overrides)])
+    recipe = recipes.load_recipe("doctor", [*own, *of_doctor])
+    plan = _plan_recipe(options, [each for each in given if each not in of_doctor], recipe)
     if not output.quiet:
         print(f"{'would check' if options.dry_run else 'checking'} {size}", file=sys.stderr)
     if options.dry_run:
+        if plan is not None:
+            recipe = replace(recipe, jobs=tuple(each.jobs[0] for each in plan.gangs.values()))
+            executor = make_executor(placement, run_dir, only_look=True)
         show_plan(output, recipe, run_dir, executor)
         return
     if not site:
         recipes.check_packages(recipe)
-    evidence = _examine(with_secrets(recipe, executor), run_dir, executor, placement, output)
+    try:
+        evidence = read_evidence(*_run_gang(recipe, run_dir, executor, placement, output))
+    except SubmissionError as error:
+        error.fill("ask for less: ", "ask for less: --nodes N, --gpus-per-node N, ")
+        raise
     diagnosis = diagnose(evidence, site.name if site else socket.gethostname(), site, _known_hardware())
     diagnosis = replace(diagnosis, findings=[*diagnosis.findings, *judge_trial(trial)])
+    if plan is not None:
+        diagnosis = _check_recipe(diagnosis, plan, options.run_dir, placement, output)
     facts = {
         "run folder": run_dir,
         "started": units.moment(started),
@@ -123,11 +154,55 @@ def _find_size(site: Site | None, section: str, options: DoctorOptions) -> GangS
         )
 
 
-def _examine(
+def _plan_recipe(options: DoctorOptions, overrides: Sequence[str], own: Recipe) -> CheckPlan | None:
+    """Plan the gangs of ``--recipe``, so that a mistake in it shows before anything is queued."""
+    if not options.recipe:
+        if options.job:
+            raise ConfigError("a job without its recipe", where="--job", fix="--recipe NAME")
+        return None
+    recipe = load_without_data(options.recipe, overrides)
+    plan = plan_checks(recipe, options.job or (), functools.partial(build_request, recipe), own.jobs[0])
+    for name, gang in plan.gangs.items():
+        resources = gang.jobs[0].resources
+        wanted = round(resources.tasks * resources.mean_gpus)
+        if wanted and not options.site and wanted > len(visible_gpus()):
+            raise ConfigError(
+                "this machine has too few GPUs",
+                where=f"job {name}",
+                expected=str(wanted),
+                got=str(len(visible_gpus())),
+                fix=f"--site NAME, or change jobs.{name}.resources.tasks or gpus with --set",
+            )
+    return plan
+
+
+def _check_recipe(
+    diagnosis: Diagnosis, plan: CheckPlan, run_dir: str, placement: PlacementOptions, output: Output
+) -> Diagnosis:
+    """Run the gangs in turn, placed as their jobs would be, and add their results to the diagnosis."""
+    jobs = []
+    for name, gang in plan.gangs.items():
+        if not output.quiet:
+            print(f"checking the first step of {name}", file=sys.stderr)
+        own_dir = storage.join(run_dir, "recipe", name)
+        url = storage.absolute(own_dir)
+        try:
+            folder, failure = _run_gang(gang, url, make_executor(placement, url), placement, output)
+        except SubmissionError as error:  # the results so far must still be reported
+            folder = lay_out(gang, url)[name].folder
+            failure = str(error)
+        jobs.append(read_job_result(folder, failure, f"tokenmill logs {shlex.quote(own_dir)} {name}/0"))
+    result = RecipeResult(name=plan.name, jobs=jobs, left_out=plan.left_out)
+    return replace(diagnosis, findings=[*diagnosis.findings, *judge_recipe(result)], recipe=result)
+
+
+def _run_gang(
     recipe: Recipe, run_dir: str, executor: Executor, placement: PlacementOptions, output: Output
-) -> Evidence:
-    """Run the gang; its failure is evidence, not an error."""
-    folder, failure = lay_out(recipe, run_dir)["doctor"].folder, ""
+) -> tuple[JobFolder, str]:
+    """Run a recipe of one gang, and return its folder and its failure, which is evidence and not an error."""
+    recipe = with_secrets(recipe, executor)
+    name = recipe.jobs[0].name
+    folder, failure = lay_out(recipe, run_dir)[name].folder, ""
     watcher: Watcher | None = None
 
     def on_change(statuses: Sequence[JobStatus]) -> None:
@@ -143,17 +218,14 @@ def _examine(
         with contextlib.redirect_stdout(sys.stderr), progress(silent=output.quiet or output.json) as display:
             run_recipe(recipe, run_dir, executor, on_change=on_change)
     except JobError as error:
-        failure = error.got.removeprefix("doctor: ")
-    except SubmissionError as error:
-        error.fill("ask for less: ", "ask for less: --nodes N, --gpus-per-node N, ")
-        raise
+        failure = error.got.removeprefix(f"{name}: ")
     except KeyboardInterrupt:  # without this command nothing would judge the gang's records
         executor.cancel(launches_of(folder))
         print("interrupted; the gang is cancelled", file=sys.stderr)
         raise typer.Exit(130) from None
     finally:
         signal.signal(signal.SIGTERM, old_handler)
-    return read_evidence(folder, failure)
+    return folder, failure
 
 
 def _known_hardware() -> list[Hardware]:

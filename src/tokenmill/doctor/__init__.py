@@ -7,6 +7,7 @@
                             ▼
                         evidence ──► diagnosis (findings, hardware) ──► tables, page
 
+The package ``recipe`` adds a gang for each job of a user's recipe.
 Only ``rank`` and what it calls import torch, so the diagnosis runs on a login node.
 
 >>> from tokenmill.doctor.findings import slower_than_peers

@@ -9,6 +9,7 @@ from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.fabric_findings import find_slow_fabrics, find_unused_fabrics
 from tokenmill.doctor.findings import Finding, find
 from tokenmill.doctor.hardware import TrainingSpeed, expected_hardware, measured_hardware, training_speed
+from tokenmill.doctor.recipe.results import RecipeResult
 from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.executors.sites.site import Site
 
@@ -31,6 +32,8 @@ class Diagnosis:
     """Line of the site file, or of the shell, that leaves the bad nodes or GPUs out; may be empty."""
     hardware: Hardware | None
     speeds: Sequence[TrainingSpeed]
+    recipe: RecipeResult | None = None
+    """The first-step checks of ``--recipe``."""
 
     @property
     def num_faults(self) -> int:
@@ -58,6 +61,7 @@ class Diagnosis:
             "setting": self.setting,
             "hardware": asdict(self.hardware) if self.hardware else None,
             "training": [asdict(speed) for speed in self.speeds],
+            "recipe": asdict(self.recipe) if self.recipe else None,
             "ranks": [asdict(record) for record in self.evidence.records],
         }
 

@@ -158,6 +158,8 @@ def _fix(checks: Sequence[str]) -> str:
         return _NETWORK_FIX
     if checks and all(name.startswith("library") for name in checks):
         return _LIBRARY_FIX
+    if checks and all(name.startswith(("fast paths", "layout")) for name in checks):
+        return "tokenmill doctor --recipe NAME finds the fast path at fault in the jobs of a recipe"
     return _KERNEL_FIX if any(name.startswith("kernel") for name in checks) else ""
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from tokenmill.doctor.diagnosis import Diagnosis
 from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.findings import deviations, link_bandwidths
+from tokenmill.doctor.recipe.results import recipe_table
 from tokenmill.executors.planning.estimate import EstimateTable
 from tokenmill.html import units
 
@@ -135,4 +136,7 @@ def main_tables(diagnosis: Diagnosis) -> list[EstimateTable]:
     """The tables that have rows, but that of the kernels."""
     evidence = diagnosis.evidence
     tables = [_node_table(diagnosis), _version_table(evidence), _collective_table(evidence)]
-    return [each for each in (*tables, _model_table(evidence), _speed_table(diagnosis)) if each.rows]
+    tables += [_model_table(evidence), _speed_table(diagnosis)]
+    if diagnosis.recipe:
+        tables.append(recipe_table(diagnosis.recipe))
+    return [each for each in tables if each.rows]

@@ -214,6 +214,19 @@ def recipe_of_values(
     return recipe
 
 
+def load_without_data(path: str, overrides: Sequence[str]) -> Recipe:
+    """Return a recipe of whose inputs only the models and tokenizers that are given must exist."""
+    values = config.load_yaml(find_recipe(path))
+    _, unswept, others = read_section(values, expand_overrides(values, overrides))
+    draft = read_draft(unswept, others, need_inputs=True)
+    urls = [
+        config.Override.from_value(f"inputs.{name}", value)
+        for name, value in resolve_hub_names(draft).inputs.items()
+        if value != draft.inputs[name]
+    ]
+    return recipe_of_values(values, [*overrides, *urls], need_inputs=False)
+
+
 def load_edition(url: str, overrides: Sequence[str], edition: int, *, need_inputs: bool = True) -> Recipe:
     """Return a recipe with the file and the defaults of an edition."""
     values = config.load_yaml(file_of_edition(url, edition))

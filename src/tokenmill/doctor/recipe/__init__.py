@@ -1,0 +1,8 @@
+"""``tokenmill doctor --recipe``: the first-step check of a recipe's jobs, on random weights and tokens.
+
+    planning (a gang for each job) ──► job ──► rank (random_inputs) ──► verdicts ──► results
+
+Only ``rank`` and ``random_inputs`` import torch.
+"""
+
+__all__: list[str] = []

@@ -1,0 +1,158 @@
+"""From a user's recipe to gangs without inputs, each of which checks one of its jobs."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from tokenmill import config
+from tokenmill.alignment.configs import ModelOptions
+from tokenmill.alignment.planning.origins import max_tokens_at, sizes_at
+from tokenmill.doctor.recipe.job import AlignmentJob, JobCheckConfig, run
+from tokenmill.errors import ConfigError
+from tokenmill.executors.job import Job, Recipe, Resources, Sharding
+from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
+from tokenmill.executors.ports import role_of_entry
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.training.planning.checks import as_trainer_config
+from tokenmill.training.planning.refusal import layout_refusal
+from tokenmill.training.planning.sizing import planned
+from tokenmill.training.planning.spec import resolve_spec
+from tokenmill.training.trainer_config import TrainerConfig
+
+__all__: list[str] = []
+
+_Options = TrainerConfig | ModelOptions | EngineConfig
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckPlan:
+    """The gangs that check a recipe."""
+
+    name: str
+    """Of the recipe."""
+    gangs: Mapping[str, Recipe]
+    """Name of a job -> a recipe of one gang with that name."""
+    left_out: tuple[str, ...]
+    """Jobs with GPUs for which there is no check."""
+
+
+def plan_checks(
+    recipe: Recipe, names: Sequence[str], build_request: Callable[[Job], EstimateRequest], doctor: Job
+) -> CheckPlan:
+    """Plan a gang for each chosen job, with that job's ranks and resources.
+
+    Args:
+        recipe: the user's; of its inputs only the descriptions of models must exist.
+        names: the jobs to check; none: all that run a model on GPUs, or else all that run one.
+        build_request: finds the inputs of a job.
+        doctor: the job of the cluster's checks, whose limits on time and attempts the gangs take.
+
+    Raises:
+        ConfigError: a name is not that of a job with a model, or the sizes of a model are not known.
+    """
+    options = {job.name: found for job in recipe.jobs if (found := _find_options(job))}
+    if not options or not options.keys() >= set(names):
+        raise ConfigError(
+            "no such job with a model to check",
+            where=f"recipe {recipe.name}",
+            expected=", ".join(options) or "a pretraining, an alignment job, or a job with an engine",
+            got=", ".join(names or [job.name for job in recipe.jobs]),
+            fix=f"--job {next(iter(options))}" if options else "leave out --recipe",
+        )
+    on_gpus = [job.name for job in recipe.jobs if job.resources.mean_gpus]
+    chosen = names or [name for name in on_gpus if name in options] or list(options)
+    gangs = {}
+    for job in (each for each in recipe.jobs if each.name in chosen):
+        check = _describe_job(job, options[job.name], build_request(job))
+        gang = Job(
+            name=job.name,
+            entry=f"{run.__module__}.run",
+            config=config.plain(replace(check, started=doctor.config["started"])),
+            layout="gang",
+            sharding=Sharding(mode="whole"),
+            resources=_gang_resources(job, check, doctor.resources),
+            allow_modules=job.allow_modules,
+        )
+        gangs[job.name] = Recipe(name=doctor.name, inputs={}, jobs=(gang,), hardware=recipe.hardware)
+    return CheckPlan(
+        name=recipe.name,
+        gangs=gangs,
+        left_out=tuple(name for name in on_gpus if name not in options and not names),
+    )
+
+
+def _find_options(job: Job) -> _Options | None:
+    """Return the options by which a job runs its model; None if it has none that can be checked."""
+    built = InputOrigin(job=job.name, entry=job.entry, config=job.config).build_options()
+    if isinstance(built, ModelOptions):
+        return built
+    engine = getattr(built, "engine", None)
+    if isinstance(engine, EngineConfig) and "checkpoint" in job.inputs:
+        return None if getattr(built, "endpoint", None) else engine
+    return as_trainer_config(built)
+
+
+def _describe_job(job: Job, options: _Options, request: EstimateRequest) -> JobCheckConfig:
+    if isinstance(options, EngineConfig):
+        return JobCheckConfig(models={"checkpoint": _find_sizes(request, "checkpoint")}, engine=options)
+    if isinstance(options, ModelOptions):
+        held = options.work(request.origins.keys()).models
+        models = {each.input: _find_sizes(request, each.input) for each in held}
+        max_tokens, _ = max_tokens_at(request.origins.get("examples"))
+        if not max_tokens:
+            raise _not_known("the length of the examples", request, "examples")
+        alignment = AlignmentJob(entry=job.entry, config=job.config, max_tokens=max_tokens)
+        return JobCheckConfig(models=models, alignment=alignment)
+    found = planned(options, request.origins, request.num_tasks, has_gpus=request.gpus > 0)
+    if found is None:
+        raise _not_known("the size of the model", request, "size")
+    if "checkpoint" in request.origins:  # where it is missing, an estimate assumes the preset
+        _find_sizes(request, "checkpoint")
+    spec = resolve_spec(found[0], request)
+    if error := layout_refusal(spec, request.num_tasks, key=role_of_entry(job.entry).options_key):
+        error.fill("jobs.JOB.", f"jobs.{job.name}.")
+        raise error
+    return JobCheckConfig(models={"checkpoint": spec.model}, pretraining=found[0])
+
+
+def _find_sizes(request: EstimateRequest, name: str) -> TransformerConfig:
+    if (sizes := sizes_at(request.origins.get(name))) is None:
+        raise _not_known("the size of the model", request, name)
+    return sizes
+
+
+def _not_known(what: str, request: EstimateRequest, name: str) -> ConfigError:
+    origin = request.origins.get(name)
+    while origin is not None and origin.job:
+        origin = origin.inputs.get(origin.role.model_from or name)
+    other = "check another job: --job NAME"
+    return ConfigError(
+        f"{what} is not known",
+        where=f"job {request.job}, input {name}",
+        fix=f"--set {origin.name}=PATH, or {other}" if origin else other,
+    )
+
+
+def _gang_resources(job: Job, check: JobCheckConfig, limits: Resources) -> Resources:
+    own = job.resources
+    if job.layout != "gang":
+        # One task stands for all of an array. The ranks that it would start itself share its resources.
+        count = check.engine.tp if check.engine else 1
+        own = replace(
+            own,
+            tasks=count,
+            tasks_per_node=count,
+            gpus=min(own.gpus, 1),
+            cpus=max(own.cpus // count, 1),
+            memory_bytes=own.memory_bytes // count,
+        )
+    return replace(
+        own,
+        tasks=max(own.tasks, 1),
+        segments=1,
+        spare_nodes=0,
+        time_seconds=limits.time_seconds,
+        hang_seconds=limits.hang_seconds,
+        max_attempts=limits.max_attempts,
+        max_lost=limits.max_lost,
+    )

@@ -1,0 +1,78 @@
+"""Weights and tokens in place of a job's inputs, so that nothing must be downloaded or prepared."""
+
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from tokenmill.alignment.examples import Answer, Example
+from tokenmill.checkpoint import Checkpoint, Shape, State
+from tokenmill.models.parameters import draw_box
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.values import plain
+
+__all__: list[str] = []
+
+_NUM_WINDOWS = 1 << 20
+_DOCUMENTS_PER_WINDOW = 3
+
+
+class UntrainedCheckpoint(Checkpoint):
+    """A model's initial weights, without files: each box is drawn on a device when it is read."""
+
+    def __init__(self, sizes: TransformerConfig, device: torch.device) -> None:
+        with torch.device("meta"):
+            self._model = Transformer(sizes)
+        self._device = device
+        self.url = "random weights"
+        self.names = sorted(f"model.{name}" for name, _ in self._model.named_parameters())
+        self.state = State(step=0, consumed_tokens=0, model=plain(sizes), extra={})
+
+    def read(self, name: str, *, offset: Shape | None = None, shape: Shape | None = None) -> Tensor:
+        """Return a box of a parameter, as ``Checkpoint.read`` does."""
+        name = name.removeprefix("model.")
+        values = torch.empty(shape or self._model.get_parameter(name).shape, device=self._device)
+        draw_box(self._model, name, values, offset or (0,) * values.dim(), seed=0)
+        return values
+
+    def close(self) -> None:
+        """Do nothing, since no file is open."""
+
+
+@dataclass(frozen=True)
+class RandomStream:
+    """Windows of random tokens, each with a few documents."""
+
+    seq_len: int
+    vocab_size: int
+
+    def __len__(self) -> int:
+        return _NUM_WINDOWS
+
+    @property
+    def num_tokens(self) -> int:
+        """Tokens of all windows."""
+        return len(self) * self.seq_len
+
+    def window(self, index: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+        """Return inputs and labels."""
+        ids = np.random.default_rng(index).integers(self.vocab_size, size=self.seq_len + 1)
+        return ids[:-1], ids[1:]
+
+    def starts(self, index: int) -> NDArray[np.int64]:
+        """Return the positions at which a document begins."""
+        return np.unique(np.random.default_rng(index).integers(self.seq_len, size=_DOCUMENTS_PER_WINDOW))
+
+
+def random_examples(count: int, max_tokens: int, num_answers: int, vocab_size: int) -> list[Example]:
+    """Return examples of different lengths, of which the first has ``max_tokens`` with each answer."""
+    random = np.random.default_rng(0)
+    half = max(max_tokens // 2, 1)
+    examples = []
+    for number in range(count):
+        prompt, *answers = random.integers(vocab_size, size=(1 + num_answers, half)).tolist()
+        examples.append(Example(prompt[number % half :], [Answer(ids) for ids in answers]))
+    return examples

@@ -1,0 +1,141 @@
+"""One rank of a job, up to its first-step check, which stores its verdicts as in the job itself."""
+
+import contextlib
+import gc
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from tokenmill.alignment.configs import ModelOptions, TuningConfig
+from tokenmill.alignment.first_step import open_checks
+from tokenmill.alignment.lora import with_default_layers
+from tokenmill.alignment.model import ExampleModel, MeanLikelihood
+from tokenmill.alignment.planning.fit import CPU_MICROBATCH_TOKENS
+from tokenmill.alignment.planning.work import HeldModel, Work
+from tokenmill.alignment.reinforcement.sampling import build_policy_engine
+from tokenmill.alignment.session import fit_job
+from tokenmill.alignment.weights import Role
+from tokenmill.doctor.recipe.job import AlignmentJob, JobCheckConfig
+from tokenmill.doctor.recipe.random_inputs import RandomStream, UntrainedCheckpoint, random_examples
+from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import InputOrigin
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import Engine, task_engine, threads
+from tokenmill.kernels.checking.fast_paths import job_scope
+from tokenmill.kernels.checking.verdicts import forcing_checks
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.collectives import World
+from tokenmill.parallel.devices import choose_dtype, describe, dtype_name
+from tokenmill.parallel.gpu_check import choose_task_device
+from tokenmill.parallel.mesh import Mesh
+from tokenmill.training.checkpointing.checkpointer import RunIdentity
+from tokenmill.training.compute_settings import allow_varying_sizes, compute_settings
+from tokenmill.training.first_step.pretraining import check_pretraining
+from tokenmill.training.gang import connect
+from tokenmill.training.learner import build_learner
+from tokenmill.training.loader import Loader
+from tokenmill.training.planning.auto_options import resolve_auto
+from tokenmill.training.planning.job_start import gather_gpu_limits
+from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.values import plain
+
+__all__: list[str] = []
+
+
+def check_job(config: JobCheckConfig, task: Task) -> None:
+    """Check on any device, and also a job that has turned its own check off; raises as ``job.run``."""
+    with forcing_checks():
+        if config.pretraining is not None:
+            options = replace(config.pretraining, check_first_step=True)
+            _check_pretraining(options, config.models["checkpoint"], task)
+        if config.alignment is not None:
+            _check_alignment(config.alignment, config.models, task)
+        if config.engine is not None:
+            _check_engine(replace(config.engine, check_first_step=True), config.models["checkpoint"], task)
+
+
+def _check_pretraining(config: TrainerConfig, sizes: TransformerConfig, task: Task) -> None:
+    device = choose_task_device(config.device, task)
+    mesh = config.parallel.mesh(task.world_size)
+    streams = {"tokens": RandomStream(config.seq_len, sizes.vocab_size)}
+    loader = Loader(streams, weights={"tokens": 1.0}, seed=0, mask_documents=config.mask_documents)
+    with (
+        compute_settings(device, num_threads=config.num_threads, products=config.products),
+        job_scope(plain=config.plain, triton=config.triton),
+        connect(task, mesh, device, timeout_seconds=config.gang_timeout_seconds) as world,
+        contextlib.closing(loader),
+    ):
+        identity = RunIdentity(model=plain(sizes), config=plain(config), tokenizer_sha256="")
+        config = resolve_auto(config, task, world, identity)
+        check_pretraining(config, task, build_learner(config, sizes, world, loader), 1)
+
+
+def _check_engine(config: EngineConfig, sizes: TransformerConfig, task: Task) -> None:
+    mesh = Mesh.of_world(task.world_size, pp=config.pp, tp=config.tp)
+    timeout_seconds = task.world.timeout_seconds + task.job.resources.hang_seconds
+    with job_scope(), threads(config.num_threads):
+        config = task_engine(replace(config, device=config.device.partition(":")[0]), task)
+        with connect(task, mesh, torch.device(config.device), timeout_seconds=timeout_seconds) as world:
+            engine = Engine.from_checkpoint(UntrainedCheckpoint(sizes, world.device), config, world)
+            engine.first_step.task = task
+            engine.check_first_step(world.everyone)
+
+
+def _check_alignment(job: AlignmentJob, models: Mapping[str, TransformerConfig], task: Task) -> None:
+    options = InputOrigin(job=task.job.name, entry=job.entry, config=job.config).build_options()
+    assert isinstance(options, ModelOptions)
+    device = choose_task_device(options.device, task)
+    dtype = choose_dtype(options.dtype, device)
+    task.log.info("%s", describe(device, dtype, plain=options.plain))
+    chosen: dict[str, Any] = {"dtype": dtype_name(dtype), "check_first_step": True}
+    options = replace(options, **chosen)
+    allow_varying_sizes(device)
+    mesh = options.parallel.mesh(task.world_size)
+    with (
+        compute_settings(device, num_threads=options.num_threads, products="exact"),
+        job_scope(plain=options.plain, triton=options.triton),
+        connect(task, mesh, device, timeout_seconds=options.gang_timeout_seconds) as world,
+    ):
+        fit = None
+        if gpus := gather_gpu_limits(task, world, wants_triton=options.triton and not options.plain):
+            fit, _ = fit_job(options, task, gpus, models, job.max_tokens)
+            setup = fit.setup
+            options = replace(options, microbatch_tokens=setup.microbatch_tokens, parallel=setup.parallel)
+        checks = open_checks(options, task, world, fit)
+        work = options.work(models.keys())
+        for held in work.models:
+            model = _build_model(held, models[held.input], options, world)
+            model.checks = checks
+            if work.sampled and held is work.models[0]:
+                model.sampler_check.task = task
+                model.sampler_check.run(build_policy_engine(model), world.everyone)
+            _run_batch(model, work, job.max_tokens, options.microbatch_tokens or CPU_MICROBATCH_TOKENS)
+            del model
+            gc.collect()  # hooks tie a model into cycles
+
+
+def _build_model(
+    held: HeldModel, sizes: TransformerConfig, options: ModelOptions, world: World
+) -> ExampleModel:
+    lora = None
+    if held.learns and isinstance(options, TuningConfig) and options.lora:
+        lora = with_default_layers(options.lora, sizes)
+    if held.has_score and not held.learns:  # jobs never quantize a reward model
+        options = replace(options, nf4=False)
+    role = Role(head="reward" if held.has_score else "tokens", learns=held.learns, lora=lora)
+    return ExampleModel(UntrainedCheckpoint(sizes, world.device), world, options, role)
+
+
+def _run_batch(model: ExampleModel, work: Work, max_tokens: int, microbatch_tokens: int) -> None:
+    """Compute enough of a batch for two microbatches on each rank; a model checks itself before that."""
+    length = max_tokens + work.max_new_tokens
+    enough = 2 * model.layout.dp.size * -(-microbatch_tokens // length)
+    count = min(work.num_learnt or work.num_scored, enough)
+    if not count:  # the job only samples
+        return
+    examples = random_examples(count, length, work.num_answers, model.config.vocab_size)
+    mean = MeanLikelihood(count * length)
+    # A model fuses its loss if it gets that class, and not if it gets any other function.
+    model.run(examples, mean if work.has_fused_loss else mean.__call__, learn=model.role.learns)

@@ -1,0 +1,97 @@
+"""The verdicts that the gangs of a recipe have left, as findings and as a table. Imports no torch."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.doctor.findings import Finding
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.planning.estimate import EstimateTable
+
+__all__: list[str] = []
+
+_STATES = {"passed": "ok", "unchecked": "unchecked", "faulty": "broken", "unexplained": "broken"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobResult:
+    """Result of the gang that has checked one job."""
+
+    job: str
+    ranks: int
+    config: Mapping[str, Any]
+    """The ``JobCheckConfig``, so that a report has the sizes and the layout."""
+    verdicts: Mapping[str, Mapping[str, Any]]
+    """Subject -> the fields of its ``CheckVerdict``."""
+    failure: str
+    """The reason why the gang did not finish; empty if it did."""
+    logs: str
+    """The command that shows its log."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecipeResult:
+    """Results of a recipe's jobs."""
+
+    name: str
+    jobs: Sequence[JobResult]
+    left_out: Sequence[str] = ()
+    """Jobs with GPUs for which there is no check."""
+
+
+def read_job_result(folder: JobFolder, failure: str, logs: str) -> JobResult:
+    """Read the verdicts of a gang, finished or not."""
+    urls = [each.url for each in storage.list_files(folder.at("progress", "first_step_check"))]
+    return JobResult(
+        job=folder.job.name,
+        ranks=folder.job.resources.tasks,
+        config=folder.job.config,
+        verdicts={url.rpartition("/")[2].removesuffix(".json"): storage.read_json(url) for url in urls},
+        failure=" ".join(failure.split()),
+        logs=logs,
+    )
+
+
+def judge_recipe(result: RecipeResult) -> Iterator[Finding]:
+    """Yield a fault for each mismatch and each gang that failed, and a warning for what was not compared."""
+    for job in result.jobs:
+        if job.failure:
+            yield Finding(kind="broken", text=f"job {job.job}: {job.failure}", fix=job.logs)
+        elif not job.verdicts:
+            text = f"job {job.job}: nothing was compared; it is in plain mode, or its log has the reason"
+            yield Finding(kind="warning", text=text, fix=job.logs)
+        for subject, verdict in job.verdicts.items():
+            yield from _judge_verdict(f"job {job.job}, {subject}", verdict)
+    if result.left_out:
+        yield Finding(kind="warning", text=f"doctor cannot check these jobs: {', '.join(result.left_out)}")
+
+
+def _judge_verdict(where: str, verdict: Mapping[str, Any]) -> Iterator[Finding]:
+    text = f"{where}: {verdict['detail']}"
+    if verdict["outcome"] == "unchecked":
+        yield Finding(kind="warning", text=f"{text}; so it was not checked")
+    elif verdict["outcome"] == "faulty":
+        fix = "the job's own check will turn that off; to report it, send doctor.json"
+        yield Finding(kind="broken", text=f"{text}; at fault: {', '.join(verdict['off'])}", fix=fix)
+    elif verdict["outcome"] == "unexplained":
+        fix = "repeat the check on other GPUs; to report it, send doctor.json"
+        yield Finding(kind="broken", text=f"{text}; no fast path explains it", fix=fix)
+
+
+def recipe_table(result: RecipeResult) -> EstimateTable:
+    """Return a row for each verdict, and for each job that lacks one."""
+    rows: list[tuple[str, ...]] = []
+    for job in result.jobs:
+        for subject, verdict in job.verdicts.items():
+            share = "–" if verdict["excess"] is None else f"{verdict['excess']:.0%}"
+            state = _STATES[verdict["outcome"]]
+            rows.append((job.job, str(job.ranks), subject, state, share, ", ".join(verdict["used"]) or "–"))
+        if job.failure or not job.verdicts:
+            rows.append(
+                (job.job, str(job.ranks), "–", "unfinished" if job.failure else "unchecked", "–", "–")
+            )
+    columns = ("job", "ranks", "check", "state", "of the tolerance", "fast paths")
+    return EstimateTable(
+        title=f"First-step check of the recipe {result.name}", columns=columns, rows=tuple(rows)
+    )

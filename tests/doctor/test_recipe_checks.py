@@ -1,0 +1,110 @@
+"""``doctor --recipe``: the gangs that it plans, their checks, and the report."""
+
+import functools
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from lib.tasks import new_task
+from stage_programs import checking_on_cpu, wrong_paged_attention
+from typer.testing import CliRunner
+
+from tokenmill import cli, config, recipes
+from tokenmill.api.estimates import build_request
+from tokenmill.doctor.recipe import job
+from tokenmill.doctor.recipe.planning import plan_checks
+from tokenmill.doctor.recipe.results import RecipeResult, judge_recipe, read_job_result, recipe_table
+from tokenmill.executors.graph import lay_out
+from tokenmill.recipes.loading import load_without_data
+
+TINY = [
+    f"jobs.train.config.{each}" for each in ("preset=test", "vocab_size=64", "seq_len=16", "dtype=float32")
+]
+
+
+def plan(name, *overrides, jobs=()):
+    recipe = load_without_data(name, overrides)
+    doctor = recipes.load_recipe("doctor").jobs[0]
+    return plan_checks(recipe, jobs, functools.partial(build_request, recipe), doctor).gangs
+
+
+def check(gang, run_dir):
+    [node] = lay_out(gang, str(run_dir)).values()
+    job.run(config.build(job.JobCheckConfig, node.job.config, "test"), new_task(node.folder.url))
+    return read_job_result(node.folder, "", "logs")
+
+
+@pytest.fixture
+def model(trained_model):
+    return Path(trained_model.checkpoint[0].url).parent
+
+
+def test_a_gang_has_the_sizes_layout_and_resources_of_its_job_but_no_inputs():
+    [gang] = plan("llama-8b", "jobs.train.config.seq_len=4096")["train"].jobs
+    built = config.build(job.JobCheckConfig, gang.config, "test")
+    assert built.models["checkpoint"].num_parameters == 8_030_261_248  # Llama 3 8B
+    assert (built.pretraining.seq_len, built.pretraining.parallel.tp) == (4096, 2)
+    own = gang.resources
+    assert (own.tasks, own.gpus, own.cpus, own.node_groups) == (64, 1, 8, (2,))
+    assert (own.segments, own.time_seconds, gang.inputs) == (1, 1800, {})
+
+
+def test_a_dry_run_places_the_gang_by_its_job_and_not_by_the_nodes_to_check(tmp_path):
+    words = ["--recipe", "llama-8b", "--site", "example", "--nodes", "3", "--gpus-per-node", "4", "--dry-run"]
+    words += ["--set", "jobs.doctor.resources.time_seconds=600", "--set", "jobs.train.resources.tasks=32"]
+    result = CliRunner().invoke(cli.app, ["doctor", *words, "--run-dir", str(tmp_path)])
+    assert "#SBATCH --ntasks=32\n" in result.stdout, result.output
+    assert "--nodes=3" not in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--job train", "--recipe NAME"),
+        ("--recipe llama-8b --job trian", "--job train"),
+        ("--recipe llama-8b", "too few GPUs"),
+        ("--recipe llama-8b --set jobs.train.config.parallel.tp=3", "parallel.tp"),
+        ("--recipe sft", "--set inputs.model="),
+        ("--recipe tokens", "leave out --recipe"),
+    ],
+)
+def test_a_mistake_is_refused_before_anything_runs(words, message, tmp_path):
+    result = CliRunner().invoke(cli.app, ["doctor", *words.split(), "--run-dir", str(tmp_path)])
+    assert result.exit_code
+    assert message in result.output
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_pretraining_is_checked_without_its_tokens(tmp_path):
+    options = "jobs.train.config+={parallel: {tp: 1}, mask_documents: true, check_first_step: false}"
+    result = check(plan("llama-8b", *TINY, options)["train"], tmp_path)
+    assert result.verdicts["training"]["outcome"] == "passed"
+
+
+def test_a_fine_tuning_is_checked_without_its_examples(model, tmp_path):
+    options = ["jobs.examples.config.max_tokens=16", "jobs.sft.config+={lora: {rank: 2}, nf4: true}"]
+    result = check(plan("sft", f"inputs.model={model}", *options)["sft"], tmp_path)
+    [(subject, verdict)] = result.verdicts.items()
+    assert (subject.partition("-")[0], verdict["outcome"]) == ("learning", "passed")
+
+
+def test_a_wrong_kernel_of_an_engine_is_a_fault_with_its_name(model, tmp_path):
+    gang = plan("batch", f"inputs.model={model}", "jobs.answer.config.engine.seq_len=32")["answer"]
+    with checking_on_cpu(), wrong_paged_attention(torch.neg):
+        result = RecipeResult(name="batch", jobs=[check(gang, tmp_path)])
+    [finding] = judge_recipe(result)
+    assert finding.kind == "broken"
+    assert finding.text.endswith("at fault: paged_attention")
+    assert recipe_table(result).rows[0][:4] == ("answer", "1", "engine", "broken")
+
+
+@pytest.mark.slow
+def test_the_command_checks_a_job_on_its_two_ranks(tmp_path):
+    overrides = [*TINY, "jobs.train.resources={tasks: 2}", "jobs.doctor.config.matmul_seconds=0.1"]
+    words = ["--recipe", "llama-8b", "--ranks-per-node", "1", *(f"--set={each}" for each in overrides)]
+    result = CliRunner().invoke(cli.app, ["doctor", *words, "--run-dir", str(tmp_path)])
+    assert result.exit_code == 0, result.output
+    assert "First-step check of the recipe llama-8b" in result.stdout
+    [found] = json.loads((tmp_path / "doctor.json").read_text())["recipe"]["jobs"]
+    assert (found["ranks"], found["verdicts"]["training"]["outcome"]) == (2, "passed")
