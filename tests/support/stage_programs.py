@@ -7,6 +7,7 @@ from typing import Any
 from unittest import mock
 
 import torch
+from lib.tasks import new_task
 
 from tokenmill.checkpoint import open_folder
 from tokenmill.doctor.recipe.random_inputs import UntrainedCheckpoint
@@ -91,10 +92,30 @@ def wrong_paged_attention(fault: Callable[[torch.Tensor], torch.Tensor]) -> Any:
     return mock.patch("tokenmill.inference.gpu.attention.paged_attention", attend)
 
 
+def _untrained(world: World) -> Engine:
+    source = UntrainedCheckpoint(preset("test", vocab_size=64), world.device)
+    return Engine.from_checkpoint(source, EngineConfig(dtype="float64", seq_len=32), world)
+
+
+def check_with_error(world: World, folder: str) -> Any:
+    """Return the error of an attempt whose paged attention kernel raises one, or the result of its check."""
+    engine = _untrained(world)
+    engine.first_step.task = new_task(folder)
+    kernel = mock.Mock(side_effect=RuntimeError("no such kernel"))
+    broken = mock.patch.multiple(
+        "tokenmill.kernels.paged_flash", use_triton=mock.Mock(), paged_attention_triton=kernel
+    )
+    with checking_on_cpu(), broken:
+        try:
+            engine.check_first_step()
+        except RuntimeError as error:
+            return str(error)
+        return off_now(), engine.first_step.verdict.outcome
+
+
 def check_by_gang(world: World) -> Any:
     """Return what is off after a check in which the last rank has a wrong kernel."""
-    source = UntrainedCheckpoint(preset("test", vocab_size=64), world.device)
-    engine = Engine.from_checkpoint(source, EngineConfig(dtype="float64", seq_len=32), world)
+    engine = _untrained(world)
     with checking_on_cpu(), wrong_paged_attention(torch.neg if world.everyone.rank else torch.clone):
         engine.check_first_step(world.everyone)
         return off_now()

@@ -5,6 +5,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import torch
@@ -20,9 +21,13 @@ from tokenmill.inference.engine import Engine
 from tokenmill.inference.generation.batching import Batcher, Draft, SequenceState, TextRequest
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.gpu.cache import token_bytes
+from tokenmill.inference.gpu.first_step import compare_with_plain
+from tokenmill.inference.gpu.graphs import Graphs
+from tokenmill.inference.gpu.probe import run_probe
 from tokenmill.inference.gpu.sizes import pass_tokens, step_bytes
 from tokenmill.inference.speculative.drafts import ModelDraft, NgramDraft
 from tokenmill.inference.speculative.medusa import MedusaDraft, MedusaHeads
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
@@ -175,6 +180,24 @@ def cache_size() -> Rows:
                 yield new_row("a second cache is refused", 0, "", at_least=1)
 
 
+@case(mode="count")
+def first_step_memory() -> Rows:
+    """The passes of the first-step check of Llama 8B take less than a step, and leave nothing behind."""
+    for weights in ("", "int4"):
+        engine = _real(weights=weights)
+        run_probe(engine)  # cuBLAS keeps its workspaces
+        before = torch.cuda.memory_allocated()
+        torch.cuda.reset_peak_memory_stats()
+        for off in (FAST_PATHS, ()):
+            with turned_off(off):
+                run_probe(engine)
+        name = weights or "bfloat16"
+        step = step_bytes(LLAMA, 2, num_tokens=pass_tokens(LLAMA, 2), num_rows=1, seq_len=2048)
+        peak = torch.cuda.max_memory_allocated() - before
+        yield new_row(f"{name}: peak beyond the weights", peak / 1e6, "MB", at_most=step / 1e6)
+        yield new_row(f"{name}: left behind", torch.cuda.memory_allocated() - before, "bytes", at_most=0)
+
+
 VOCAB = 64
 MODELS: Mapping[str, Mapping[str, Any]] = {
     "dense": {},
@@ -199,7 +222,8 @@ def _tiny(model: str, device: str, **options: Any) -> Engine:
     for value in made.parameters():
         value.add_(0.1 * torch.randn(value.shape))
     config = EngineConfig(device=device, dtype="float32", cache_tokens=128, seq_len=64, **options)
-    return Engine(made, config)
+    # The check would turn off a wrong kernel before the comparison with the CPU sees it.
+    return Engine(made, replace(config, check_first_step=False))
 
 
 def _generated(
@@ -254,3 +278,23 @@ def drafts() -> Rows:
     """Every kind of draft."""
     for name in DRAFTS:
         yield same_as_cpu(name, functools.partial(_generated, "dense", name))
+
+
+@case(mode="compute")
+def first_step() -> Rows:
+    """An engine's check passes with sound kernels, and finds a graph that keeps its first inputs."""
+    for name in ("experts", "Mamba"):
+        engine = _tiny(name, "cuda", batch_tokens=24)
+        verdict = compare_with_plain(engine, engine.model.layout.model)
+        what = f"{name}, with {', '.join(verdict.used)}"
+        yield new_row(what, verdict.excess or 0, "of the tolerance", 3, ok=verdict.outcome == "passed")
+    run = Graphs.run
+    first: dict[int, Any] = {}
+
+    def stale(graphs: Graphs, size: int, inputs: Any, forward: Any) -> torch.Tensor:
+        return run(graphs, size, first.setdefault(size, inputs), forward)
+
+    engine = _tiny("dense", "cuda", batch_tokens=24)
+    with mock.patch.object(Graphs, "run", stale), turned_off(["norm", "rope", "swiglu"]):  # slow to interpret
+        off = compare_with_plain(engine, engine.model.layout.model).off
+    yield new_row(f"stale inputs: {', '.join(off)}", len(off), "fast paths", ok=off == ("cuda_graphs",))

@@ -6,10 +6,10 @@ from unittest import mock
 
 import pytest
 import torch
+from decoded_models import MODELS, engine_of, generated
 from lib.ranks import pool, succeeded
 from lib.tasks import new_task
-from stage_programs import check_by_gang, checking_on_cpu, wrong_paged_attention
-from test_gpu_batching import MODELS, engine_of, generated
+from stage_programs import check_by_gang, check_with_error, checking_on_cpu, wrong_paged_attention
 
 from tokenmill.inference import packed_rows
 from tokenmill.inference.engine import Engine
@@ -110,3 +110,9 @@ def test_rounding_does_not_change_the_experts_of_the_probe():
 @pytest.mark.parametrize("axis", ["dp", "tp", "pp"])
 def test_the_fault_of_one_rank_is_turned_off_on_all(axis):
     assert succeeded(pool(2).run(check_by_gang, mesh=Mesh(**{axis: 2}))) == [{"paged_attention"}] * 2
+
+
+def test_a_kernel_that_raises_in_a_divided_model_costs_one_attempt(tmp_path):
+    attempt = [check_with_error, str(tmp_path / "jobs" / "answer")]
+    assert succeeded(pool(2).run(*attempt, mesh=Mesh(tp=2))) == ["no such kernel"] * 2
+    assert succeeded(pool(2).run(*attempt, mesh=Mesh(tp=2))) == [({"paged_attention"}, "passed")] * 2

@@ -6,16 +6,17 @@ Shapes: R scored tokens, V vocab_size.
 import contextlib
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from tokenmill.errors import TokenmillError
 from tokenmill.executors.job import Task
 from tokenmill.inference.gpu.probe import MIN_LENGTH, ScoringEngine, adding_noise, probe_length, run_probe
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, recording_use, turned_off
-from tokenmill.kernels.checking.search import find_faulty
+from tokenmill.kernels.checking.search import find_faulty, find_suspect
 from tokenmill.kernels.checking.tolerance import rounding_unit, tolerance
 from tokenmill.kernels.checking.verdicts import (
     CheckVerdict,
@@ -25,6 +26,7 @@ from tokenmill.kernels.checking.verdicts import (
     verdicts_url,
     write_verdict,
 )
+from tokenmill.kernels.jit import reporting_compilations
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.values import plain
 
@@ -46,31 +48,54 @@ class EngineCheck:
     """
 
     def __init__(self, task: Task | None = None, *, is_wanted: bool = True) -> None:
-        self._is_wanted = is_wanted
         self.task = task
         self.verdict: CheckVerdict | None = None
+        self._is_wanted = is_wanted
+        self._off: list[FastPath] = []
 
     def run(self, engine: ScoringEngine, group: Group) -> tuple[FastPath, ...]:
         """Return the fast paths to turn off. A collective of ``group``: the ranks of one or more replicas."""
         if self.verdict is None and self._is_wanted and is_check_due(engine.stage.device):
-            self.verdict = self._find_verdict(engine, group)
-            if group.rank == 0:
-                self._report(self.verdict)
-        return self.verdict.off if self.verdict else ()
+            verdicts = self._find_verdicts(engine, group)
+            self.verdict = verdicts[_SUBJECT]
+            for verdict in verdicts.values():
+                self._off += verdict.off
+                if group.rank == 0:
+                    self._report(verdict)
+        return tuple(self._off)
 
-    def _find_verdict(self, engine: ScoringEngine, group: Group) -> CheckVerdict:
+    def _find_verdicts(self, engine: ScoringEngine, group: Group) -> dict[str, CheckVerdict]:
+        """Return the comparison's verdict, and those on fast paths that have ended earlier attempts."""
         setup = _describe_setup(engine, group)
         url = ""
-        if self.task is not None and group.rank == 0:
+        if self.task is not None and group.rank == 0:  # nodes see a new file at different times
             url = verdicts_url(self.task.progress_url, engine.stage.device, setup)
-        stored = read_verdicts(url).get(_SUBJECT) if url else None
-        stored = gather_objects(stored, group)[0]  # nodes see a new file at different times
-        if stored is not None:
-            return stored
-        verdict = compare_with_plain(engine, group)
-        if url and verdict.outcome != "unchecked":
+        verdicts: dict[str, CheckVerdict]
+        url, verdicts = gather_objects((url, read_verdicts(url) if url else {}), group)[0]
+        if _SUBJECT in verdicts:
+            return verdicts
+        with turned_off(name for each in verdicts.values() for name in each.off), self._watching(url):
+            verdict = compare_with_plain(engine, group)
+        if url and group.rank == 0 and verdict.outcome != "unchecked":  # the next checkpoint may be sound
             write_verdict(url, _SUBJECT, verdict)
-        return verdict
+        return verdicts | {_SUBJECT: verdict}
+
+    @contextlib.contextmanager
+    def _watching(self, url: str) -> Iterator[None]:
+        """Count compilations as progress, and spare the next attempt a fast path that raises an error."""
+        task = self.task
+        try:
+            with reporting_compilations(lambda: task.tell("first-step check") if task else None):
+                yield
+        except TokenmillError:
+            raise
+        except Exception as error:
+            suspect = None if _is_out_of_memory(error) else find_suspect(error)
+            if url and suspect:
+                verdict = CheckVerdict(outcome="faulty", off=(suspect,), detail=_describe_error(error))
+                write_verdict(url, suspect, verdict)
+            error.add_note("This was in the first-step check; to rule out all fast paths, use plain mode.")
+            raise
 
     def _report(self, verdict: CheckVerdict) -> None:
         text = f"the engine's {verdict.describe()}"
@@ -80,7 +105,7 @@ class EngineCheck:
             _log.warning("warning: %s", text)
         else:
             key = "/".join([_SUBJECT, *verdict.off])
-            self.task.alert("first_step_check", text, key=key, off=list(verdict.off))
+            self.task.alert("first_step_check", text, key=key, outcome=verdict.outcome, off=verdict.off)
 
 
 def _describe_setup(engine: ScoringEngine, group: Group) -> dict[str, Any]:
@@ -166,11 +191,17 @@ class _Comparison:
             own = max(_compare(name, logits[name], each) for name, each in self._expected.items())
         except Exception as error:  # whatever a kernel, its compiler or the capture of a graph raises
             if layout.model.size > 1 or layout.expert.size > 1:  # the others wait within a forward pass
-                error.add_note("This was in the first-step check; try --plain, or plain: true in a job.")
                 raise
-            is_memory = any(isinstance(each, torch.OutOfMemoryError) for each in (error, error.__cause__))
-            own = _Deviation(math.inf, f"{type(error).__name__}: {' '.join(str(error).split())}", is_memory)
+            own = _Deviation(math.inf, _describe_error(error), _is_out_of_memory(error))
         return max(_Deviation(*each) for each in gather_objects(list(own), self._group))
+
+
+def _describe_error(error: Exception) -> str:
+    return f"a pass raised {type(error).__name__}: {' '.join(str(error).split()):.300}"
+
+
+def _is_out_of_memory(error: Exception) -> bool:
+    return any(isinstance(each, torch.OutOfMemoryError) for each in (error, error.__cause__))
 
 
 def _compare(name: str, actual_rv: Tensor, expected_rv: Tensor) -> _Deviation:

@@ -4,15 +4,32 @@ It begins in plain mode and turns fast paths on again, half of the remaining one
 several faulty ones, also one that only takes over from another, and has measured what it leaves on.
 """
 
-from collections.abc import Callable, Collection, Sequence
+import traceback
+from collections.abc import Callable, Collection, Mapping, Sequence
 
-from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, off_now, turned_off
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, is_off, off_now, turned_off
 
 __all__: list[str] = []
 
 _CLEARED_SHARE = 0.75
 """A pass must come this far below the mismatch. Otherwise a fault just at the tolerance would pass, and the
 sound kernel whose rounding tips it over would be blamed."""
+_PATH_OF_MODULE: Mapping[str, FastPath] = {
+    **{f"tokenmill.kernels.{name}": name for name in FAST_PATHS if name != "attention"},
+    "tokenmill.kernels.flash": "attention",
+    "tokenmill.kernels.paged_flash": "paged_attention",
+    "tokenmill.inference.gpu.graphs": "cuda_graphs",
+    "tokenmill.kernels.packed_products": "quantized_matmul",
+    "tokenmill.kernels.packed_triton": "quantized_matmul",
+    "tokenmill.kernels.matmuls.fp8": "fp8_cast",
+    "tokenmill.kernels.matmuls.wide": "wide_matmul",
+    "tokenmill.kernels.libraries.flash_versions": "flash_library",
+    "tokenmill.parallel.linear": "fused_accumulation",
+    "fla": "fla",
+    "torch._dynamo": "compile",
+    "torch._inductor": "compile",
+}
+"""Module or package -> the fast path that is suspected of an error in it."""
 
 
 def find_faulty(
@@ -48,3 +65,15 @@ def find_faulty(
     clear([name for name in candidates if name in used])
     clear([name for name in candidates if name not in used])
     return tuple(name for name in candidates if name in off)
+
+
+def find_suspect(error: Exception) -> FastPath | None:
+    """Return the innermost fast path in an error's traceback that is still on."""
+    for frame, _ in reversed(list(traceback.walk_tb(error.__traceback__))):
+        module = f"{frame.f_globals.get('__name__')}."
+        if module == "torch._dynamo.eval_frame.":  # torch wraps recomputation in it, compiled or not
+            continue
+        for prefix, name in _PATH_OF_MODULE.items():
+            if module.startswith(f"{prefix}.") and not is_off(name):
+                return name
+    return None

@@ -2,8 +2,7 @@
 
 import contextlib
 import functools
-import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from typing import Any
 
@@ -11,7 +10,8 @@ import torch
 
 from tokenmill.errors import GpuMemoryError, TokenmillError
 from tokenmill.executors.job import Task
-from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, in_plain_mode, is_off, turn_off
+from tokenmill.kernels.checking.fast_paths import in_plain_mode, turn_off
+from tokenmill.kernels.checking.search import find_suspect
 from tokenmill.kernels.checking.verdicts import (
     CheckVerdict,
     device_model,
@@ -34,19 +34,6 @@ OpenWorkload = Callable[[int], contextlib.AbstractContextManager[Workload]]
 
 _DIVISORS = (1, 2, 4, 8, 16)
 _SAVE_NO_MEMORY = ("rope", "flash_library", "batched_collectives", "overlap")
-_PATH_OF_MODULE: Mapping[str, FastPath] = {
-    **{f"tokenmill.kernels.{name}": name for name in FAST_PATHS if name != "attention"},
-    "tokenmill.kernels.flash": "attention",
-    "tokenmill.kernels.packed_triton": "quantized_matmul",
-    "tokenmill.kernels.matmuls.fp8": "fp8_cast",
-    "tokenmill.kernels.matmuls.wide": "wide_matmul",
-    "tokenmill.kernels.libraries.flash_versions": "flash_library",
-    "tokenmill.parallel.linear": "fused_accumulation",
-    "fla": "fla",
-    "torch._dynamo": "compile",
-    "torch._inductor": "compile",
-}
-"""Module or package -> the fast path that is suspected of an error in it."""
 
 
 class JobCheck:
@@ -141,19 +128,7 @@ class JobCheck:
         detail = f"a pass on rank {self._everyone.rank} raised {describe_error(error)}"
         if isinstance(error, torch.OutOfMemoryError) or in_plain_mode():
             write_verdict(self._url, subject, CheckVerdict(outcome="unchecked", detail=detail))
-        elif suspect := _find_suspect(error):  # the subject stays open, so the other fast paths get checked
+        elif suspect := find_suspect(error):  # the subject stays open, so the other fast paths get checked
             write_verdict(self._url, suspect, CheckVerdict(outcome="faulty", off=(suspect,), detail=detail))
         else:
             error.add_note(f"To rule out all fast paths, set the option plain of {self._task.job.name}.")
-
-
-def _find_suspect(error: Exception) -> FastPath | None:
-    """Return the innermost fast path in an error's traceback that is still on."""
-    for frame, _ in reversed(list(traceback.walk_tb(error.__traceback__))):
-        module = f"{frame.f_globals.get('__name__')}."
-        if module == "torch._dynamo.eval_frame.":  # torch wraps recomputation in it, compiled or not
-            continue
-        for prefix, name in _PATH_OF_MODULE.items():
-            if module.startswith(f"{prefix}.") and not is_off(name):
-                return name
-    return None
