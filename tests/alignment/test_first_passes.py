@@ -1,5 +1,7 @@
 """Alignment jobs check the first passes of their models, and keep their results."""
 
+from unittest import mock
+
 import numpy as np
 import pytest
 import torch
@@ -7,16 +9,18 @@ from first_step_ranks import align, faulty_swiglu
 from lib.alignment_jobs import METHODS, metrics_of, run_job
 from lib.parity_runs import TWO_RANKS
 from lib.ranks import pool, succeeded
+from stage_programs import checking_on_cpu, wrong_paged_attention
 
 from tokenmill import checkpoint, values
 from tokenmill.alignment import first_step
+from tokenmill.inference.gpu.first_step import compare_with_plain
 from tokenmill.kernels.checking.verdicts import forcing_checks, read_verdicts
 
 OPTIONS = {"batch_size": 4, "num_steps": 2, "learning_rate": 0.01, "heldout_examples": 2}
 
 
 def stored(folder):
-    [url] = folder.glob("progress/first_step_check/*")
+    [url] = {path.parent for path in folder.glob("progress/first_step_check/*/*-*.json")}  # not the engine's
     return {subject.rpartition("-")[0]: each for subject, each in read_verdicts(str(url)).items()}
 
 
@@ -33,6 +37,15 @@ def test_a_job_with_a_faulty_kernel_gives_the_bits_of_a_sound_one(method, small,
     weights = (checkpoint.open_pieces(each[port]).tensors() for each in (checked, sound))
     torch.testing.assert_close(*weights, rtol=0, atol=0)
     assert [each["loss"] for each in metrics_of(checked)] == [each["loss"] for each in metrics_of(sound)]
+
+
+def test_a_sampler_is_checked_once_and_samples_without_its_faulty_kernel(small, tmp_path):
+    module, kind, config = METHODS["grpo"]
+    spy = mock.patch("tokenmill.inference.gpu.first_step.compare_with_plain", wraps=compare_with_plain)
+    with checking_on_cpu(), wrong_paged_attention(lambda row: row * torch.nan), spy as checks:
+        run_job(module, config | OPTIONS, tmp_path, **small[kind])
+    [path] = tmp_path.rglob("engine.json")
+    assert (checks.call_count, read_verdicts(str(path.parent))["engine"].off) == (1, ("paged_attention",))
 
 
 def test_a_job_that_only_scores_is_checked_too_even_with_little_memory(small, tmp_path, monkeypatch):

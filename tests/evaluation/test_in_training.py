@@ -18,6 +18,7 @@ from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.in_training import EvaluationHook, InTrainingConfig
 from tokenmill.executors.job import Piece
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
+from tokenmill.kernels.checking.verdicts import forcing_checks
 from tokenmill.telemetry import NoTracker
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.trainer_config import TrainerConfig
@@ -68,7 +69,10 @@ def test_it_learns_the_same_and_results_are_those_of_checkpoints(
     trained_model: TrainedModel, inputs: Inputs, tmp_path: Path
 ) -> None:
     plain = learn(0, trained_model, str(tmp_path / "plain"), inputs, TRAINER)
-    asked = learn(0, trained_model, str(tmp_path / "asked"), inputs, CONFIG)
+    with forcing_checks():
+        asked = learn(0, trained_model, str(tmp_path / "asked"), inputs, CONFIG)
+    [verdict] = tmp_path.rglob("engine.json")
+    assert json.loads(verdict.read_text())["outcome"] == "passed"
     assert losses(plain) == losses(asked)
     assert torch.equal(plain.random, asked.random)
     before, after = (weights(str(tmp_path / name), 6) for name in ("plain", "asked"))

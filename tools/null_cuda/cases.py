@@ -16,6 +16,7 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
+from unittest import mock
 
 import torch
 from lib.program import Row, new_row
@@ -85,7 +86,9 @@ def same_as_cpu(name: str, work: Callable[[str], Any], *, at_most: float = 1e-5)
     Differences of numbers above one are relative.
     """
     expected = torch.as_tensor(work("cpu"), dtype=torch.float64, device="cpu")
-    with counting() as counts:
+    # A first-step check would turn off a wrong kernel, and so hide it from this comparison.
+    unchecked = mock.patch("tokenmill.kernels.checking.verdicts.is_assumed_passed", return_value=True)
+    with unchecked, counting() as counts:
         found = torch.as_tensor(work("cuda"), dtype=torch.float64, device="cpu")
     assert counts.launches, f"{name}: nothing ran on the GPU"
     assert found.shape == expected.shape, (

@@ -24,10 +24,14 @@ from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.hardware import measured_hardware, training_speed
 from tokenmill.doctor.journal import CheckJournal, RankRecord, read_records
 from tokenmill.doctor.kernel_checks import check_kernels
+from tokenmill.doctor.recipe.job import AlignmentJob, JobCheckConfig
+from tokenmill.doctor.recipe.rank import check_job
 from tokenmill.doctor.workloads import layouts, small_model
 from tokenmill.executors.gangs.flight_recorder import request_flight_record, start_flight_recorder
 from tokenmill.executors.job import Resources
 from tokenmill.executors.named_files import load_hardware
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.models.presets import preset
 from tokenmill.parallel.collectives import FileStore, World, all_reduce, store_file
 from tokenmill.parallel.mesh import Mesh
 
@@ -77,6 +81,22 @@ def small_gpu() -> Rows:
     with counting() as counts:
         model_checks.check_speed(CheckJournal(new_task(os.getcwd())), world_of(0, Mesh()), "bfloat16", 7e9)
     yield new_row("peak memory", counts.peak_bytes / 1e9, "GB", 1, at_most=6)
+
+
+@case(mode="count")
+def recipe_job() -> Rows:
+    """The gangs of ``--recipe`` build an 8B model on the GPU, and reach a verdict; all values are zero."""
+    models = {"checkpoint": preset("llama-8b", 128_256)}
+    sft = AlignmentJob(entry="tokenmill.alignment.sft.run", config={"lora": {"rank": 16}}, max_tokens=2048)
+    checks = {
+        "engine": JobCheckConfig(models=models, engine=EngineConfig()),
+        "LoRA": JobCheckConfig(models=models, alignment=sft),
+    }
+    for name, config in checks.items():
+        with mock.patch("tokenmill.training.gang.check_sum"), counting() as counts:
+            check_job(config, new_task(f"{os.getcwd()}/jobs/{name}"))
+        verdicts = list(Path("jobs", name).glob("progress/first_step_check/*/*.json"))
+        yield new_row(f"{name}: peak memory", counts.peak_bytes / 1e9, "GB", 1, ok=len(verdicts) == 1)
 
 
 def _between_ranks(number: int) -> None:

@@ -222,8 +222,7 @@ def _tiny(model: str, device: str, **options: Any) -> Engine:
     for value in made.parameters():
         value.add_(0.1 * torch.randn(value.shape))
     config = EngineConfig(device=device, dtype="float32", cache_tokens=128, seq_len=64, **options)
-    # The check would turn off a wrong kernel before the comparison with the CPU sees it.
-    return Engine(made, replace(config, check_first_step=False))
+    return Engine(made, config)
 
 
 def _generated(
