@@ -35,6 +35,7 @@ from tokenmill.kernels import (
     swiglu,
 )
 from tokenmill.kernels.attention_merge import merge_attention
+from tokenmill.kernels.jit import Value, jit, tl
 from tokenmill.kernels.matmuls import fp8
 from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpacked_triton
 from tokenmill.kernels.paged_flash import paged_attention_triton
@@ -224,3 +225,25 @@ def rocm() -> Rows:
 
 for _dtype in ("bfloat16", "float32"):
     case(_dtype, mode="count")(functools.partial(_fit, getattr(torch, _dtype)))
+
+
+@jit
+def _rounding_kernel(values: Value, rounded: Value, squares: Value) -> None:
+    places = tl.arange(0, 4096)
+    value = tl.load(values + places)
+    tl.store(rounded + places, value.to(rounded.dtype.element_ty))
+    short = value.to(tl.bfloat16)
+    tl.store(squares + places, (short * short).to(tl.float32))
+
+
+@case(mode="compute", is_quick=True)
+def rounding() -> Rows:
+    """The interpreter rounds as torch does, also ties and within a kernel."""
+    values = torch.randn(4096, generator=torch.Generator().manual_seed(0))
+    values[:1024] = torch.arange(1024) / 256
+    for dtype in (torch.bfloat16, fp8.E4M3, fp8.E5M2):
+        rounded, squares = (torch.empty(4096, dtype=each, device="cuda") for each in (dtype, torch.float32))
+        _rounding_kernel[(1,)](values.cuda(), rounded, squares)
+        is_wrong = rounded.cpu().float() != values.to(dtype).float()
+        is_wrong |= squares.cpu() != values.bfloat16().square()
+        yield new_row(str(dtype), int(is_wrong.sum()), "wrong values", at_most=0)

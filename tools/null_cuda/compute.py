@@ -18,12 +18,13 @@ import torch
 from lib.triton_interpreter import allow_libraries, speed_up
 from null_cuda.device import STUB, check_launch
 from null_cuda.fused_attention import FUSED
+from null_cuda.rounding import round_as_gpu
 from torch import Tensor, distributed
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map_only
 from triton.runtime import interpreter
 
-__all__ = ["install"]
+__all__ = ["install", "interpret"]
 
 _NO_VALUES = {
     *("empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided", "record_stream", "is_pinned"),
@@ -67,11 +68,20 @@ def _alias(tensor: Tensor) -> Tensor:
 
 
 def _on_host(values: Any) -> Any:
-    return tree_map_only(Tensor, _alias, values)
+    """Nested arguments with aliases for their tensors; torch's pytrees would take most of a case's time."""
+    if isinstance(values, Tensor):
+        return _alias(values)
+    if type(values) in (list, tuple):
+        return type(values)([_on_host(each) for each in values])
+    return {key: _on_host(each) for key, each in values.items()} if isinstance(values, dict) else values
 
 
 def _tensors(values: Any) -> list[Tensor]:
-    return [value for value in tree_leaves(values) if isinstance(value, Tensor)]
+    if isinstance(values, Tensor):
+        return [values]
+    if isinstance(values, (list, tuple)):
+        return [tensor for each in values for tensor in _tensors(each)]
+    return _tensors([*values.values()]) if isinstance(values, dict) else []
 
 
 def _enqueue(step: Callable[[], object]) -> None:
@@ -123,17 +133,24 @@ def _host_call(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Any, dic
     return host_args, host_kwargs
 
 
+@functools.cache
+def _argument_names(func: Any) -> tuple[list[str], list[str]]:
+    """Names of all arguments of an operation, and of those that it writes."""
+    arguments = func._schema.arguments
+    written = [each.name for each in arguments if each.alias_info and each.alias_info.is_write]
+    return [each.name for each in arguments], written
+
+
 def _twice(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    schema = func._schema
-    named = dict(zip((each.name for each in schema.arguments), args, strict=False))
-    changed = [each.name for each in schema.arguments if each.alias_info and each.alias_info.is_write]
+    names, changed = _argument_names(func)
+    named = dict(zip(names, args, strict=False))
     written = _on_host(_tensors([named.get(name) for name in changed]))
     kept = [tensor.clone() for tensor in written]
     out = func(*args, **kwargs)  # its copies and memsets do move bytes
     for tensor, before in zip(written, kept, strict=True):
         tensor.copy_(before)
     host_args, host_kwargs = _host_call(args, kwargs)
-    results = [] if schema.is_mutable else _on_host(_tensors(out))
+    results = [] if changed else _on_host(_tensors(out))
 
     def step() -> None:
         values: Sequence[Tensor]
@@ -202,31 +219,21 @@ _gloo_for_nccl = _GlooForNccl()
 def _interpret_triton() -> None:
     speed_up()
     allow_libraries()
+    round_as_gpu()
     run = interpreter.GridExecutor.__call__
 
     def launch(self: Any, *arguments: Any, **options: Any) -> None:
         check_launch(self.fn, self.grid, arguments, options)
         with _plain():
-            _enqueue(functools.partial(_interpret, run, self, _on_host((arguments, options))))
+            _enqueue(functools.partial(interpret, run, self, _on_host((arguments, options))))
 
     interpreter.GridExecutor.__call__ = launch
 
 
-def _interpret(real: Callable[..., None], executor: Any, call: Any) -> None:
-    """Run a kernel in the interpreter, which has no bfloat16, on float32 copies of such tensors."""
-    copies: dict[int, tuple[Tensor, Tensor]] = {}
-
-    def widened(tensor: Tensor) -> Tensor:
-        if tensor.dtype != torch.bfloat16 or not tensor.numel():
-            return tensor
-        flat = torch.empty(0, dtype=tensor.dtype).set_(tensor.untyped_storage())
-        _, copy = copies.setdefault(flat.data_ptr(), (flat, flat.float()))
-        return copy.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
-
-    arguments, options = tree_map_only(Tensor, widened, call)
+def interpret(real: Callable[..., None], executor: Any, call: Any) -> None:
+    """Run a kernel on the host's aliases of its arguments; tools/faults/kernels injects its faults here."""
+    arguments, options = call
     real(executor, *arguments, **options)
-    for flat, copy in copies.values():
-        flat.copy_(copy)
 
 
 def _record_graphs() -> None:
