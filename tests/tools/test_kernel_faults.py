@@ -1,0 +1,19 @@
+"""The parts of tools/faults/kernels that need no CUDA build."""
+
+from lib.program import ROOT
+from null_cuda.trials.catalogue import TARGETS, find_kernels
+
+from tokenmill.kernels.checking.fast_paths import TRITON_PATHS
+
+
+def test_every_triton_kernel_has_a_trial_that_spoils_its_own_arguments():
+    kernels = find_kernels(ROOT / "src")
+    assert {target.kernel for target in TARGETS} == set(kernels)
+    assert all(set(target.outputs.split()) <= set(kernels[target.kernel]) for target in TARGETS)
+    assert set(TRITON_PATHS) - {target.path for target in TARGETS} == {"fla"}
+
+
+def test_a_new_kernel_is_found_but_not_its_helper(tmp_path):
+    functions = "@jit\ndef helper(): ...", "@tuned(A)\n@triton.jit\ndef add(x): helper()", "def host(): add"
+    (tmp_path / "new.py").write_text("\n".join(functions))
+    assert find_kernels(tmp_path) == {"new.add": ["x"]}
