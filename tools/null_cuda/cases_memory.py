@@ -58,6 +58,7 @@ def whole_run() -> Rows:
     train: dict[str, Any] = {"preset": "test", "seq_len": 64, "batch_size": 4, "microbatch_size": 2}
     train |= {"num_steps": 3, "heldout_sequences": 2, "schedule": {"warmup_steps": 1}, "triton": False}
     train |= {"checkpoint_every_steps": 1, "save_in_background": False, "check_first_step": False}
+    train["parallel"] = {"ep": 1}
     train["callbacks"] = [{"kind": "null_cuda.overflow.Overflow", "mark": str(Path("mark").absolute())}]
     settings = ["inputs.documents=documents.jsonl", "jobs.tokenizer.config.vocab_size=280"]
     settings += ["jobs.tokens.config.heldout_share=0.1", f"jobs.train.config={json.dumps(train)}"]
