@@ -22,6 +22,7 @@ from tokenmill.alignment.session import Session
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import Role, adopt_checkpoint, merged_weights, owned, write_weights
 from tokenmill.errors import DivergenceError
+from tokenmill.executors.gangs.ending import record_error
 from tokenmill.executors.gangs.logged_steps import write_diverged_steps
 from tokenmill.executors.graph import DIAGNOSTIC_OPTIONS
 from tokenmill.executors.job import Task, TaskStopped
@@ -148,6 +149,7 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
         monitor.hand_over()
         saver.progress.release()
     finally:  # last, since it may wait for a tracker
+        record_error(sys.exception())
         monitor.close(sys.exception())
 
 

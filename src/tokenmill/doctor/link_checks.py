@@ -11,7 +11,7 @@ from torch import Tensor
 
 from tokenmill.doctor.journal import CheckJournal, CheckResult, error_of
 from tokenmill.doctor.pairs import network_partners, node_partners, ranks_by_node
-from tokenmill.doctor.timing import best_seconds, synchronize
+from tokenmill.doctor.timing import best_seconds
 from tokenmill.parallel import collectives
 from tokenmill.parallel.collectives import Group, World
 
@@ -88,7 +88,6 @@ def check_pairs(journal: CheckJournal, world: World, nodes: Sequence[str]) -> No
     for link, partners in (("node link", node_partners), ("network link", network_partners)):
         for partner in partners(nodes, world.rank):
             collectives.barrier(world.everyone)
-            synchronize(world.device)
             if partner is None:
                 continue
             with journal.check(f"{link}/with rank {partner}", is_fatal=True) as result:

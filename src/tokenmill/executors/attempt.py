@@ -26,10 +26,12 @@ from tokenmill.allowed_code import allow_imports
 from tokenmill.errors import ConfigError, FixScope, GangError, StorageError, TokenmillError
 from tokenmill.executors.documents.attempts import record_search_step, watch_documents
 from tokenmill.executors.documents.watch import DocumentWatch, SearchStep
+from tokenmill.executors.evidence.last_failure import note_failure
 from tokenmill.executors.evidence.records import (
     AttemptFailure,
 )
 from tokenmill.executors.failures import error_class
+from tokenmill.executors.gangs.ending import MAX_CLEANUP_SECONDS, errors_recorded_by, exit_after, holds_nccl
 from tokenmill.executors.gangs.gpu_health import check_gpu_health, roll_call_seconds
 from tokenmill.executors.gangs.hang import watch_for_hang
 from tokenmill.executors.gangs.roll_call import call_roll, check_size, stop_check
@@ -141,8 +143,9 @@ def run_watched(
         task.host = place.host
         task.world = place.world or _file_world(task)
         task.document_watch = watch
-        with _watch(folder, task, record, place, heart):
-            outcome, error = _call(folder, task, record, heart)
+        errors = _ErrorRecorder(folder, record, task)
+        with _watch(folder, task, record, place, heart, errors), errors.deadline, errors_recorded_by(errors):
+            outcome, error = _call(folder, task, record, heart, errors)
         log.info("outcome: %s", outcome)
     if outcome == "done" and not place.rank:
         release_unread(folder.url, task.unread, task.outputs)
@@ -297,24 +300,58 @@ def _file_world(task: Task) -> TaskWorld:
     )
 
 
+@dataclass
+class _ErrorRecorder:
+    """Stores an error while the entry still cleans up; the attempt's end replaces the record."""
+
+    folder: JobFolder
+    record: Mapping[str, Any]
+    task: Task
+    deadline: ExitStack = field(default_factory=ExitStack)
+    is_recorded: bool = False
+    logged: list[str] = field(default_factory=list)
+
+    def __call__(self, error: BaseException) -> None:
+        self.log(error)
+        if self.task.job.layout != "gang":
+            return
+        with suppress(OSError, TokenmillError):  # the attempt's end tries again, and reports that
+            _write_end(self.folder, self.record, self.task, "error", error)
+            self.is_recorded = True
+        if self.task.world_size > 1 and holds_nccl():
+            self.deadline.enter_context(exit_after(MAX_CLEANUP_SECONDS, 1, "the cleanup after the error"))
+
+    def log(self, error: BaseException) -> None:
+        """Log an error with its traceback, unless it is in the log already."""
+        message = traceback.format_exception_only(error)
+        if message != self.logged:
+            self.logged = message
+            self.task.log.error("%s", "".join(traceback.format_exception(error)))
+
+
 def _watch(
-    folder: JobFolder, task: Task, record: Mapping[str, Any], place: TaskPosition, heartbeat: Heartbeat | None
+    folder: JobFolder,
+    task: Task,
+    record: Mapping[str, Any],
+    place: TaskPosition,
+    heartbeat: Heartbeat | None,
+    errors: _ErrorRecorder,
 ) -> AbstractContextManager[None]:
     if task.job.layout != "gang":
         return watch_documents(folder, task, record, heartbeat, may_exit=not place.in_driver)
     if place.in_driver:
         return nullcontext()
-    end = functools.partial(_exit_on_hang, folder, record, task, place)
+    end = functools.partial(_exit_on_hang, errors, place)
     url = folder.log_url(task.shard.index, task.attempt, task.rank)
     return watch_for_hang(task, end, storage.local_path(url) if storage.is_local(url) else None)
 
 
-def _exit_on_hang(
-    folder: JobFolder, record: Mapping[str, Any], task: Task, place: TaskPosition, error: GangError
-) -> None:
+def _exit_on_hang(errors: _ErrorRecorder, place: TaskPosition, error: GangError) -> None:
     """Record the hang and exit the process: the entry's thread may be stuck in native code."""
+    folder, task = errors.folder, errors.task
     try:
-        _write_end(folder, record, task, "error", error)
+        if not errors.is_recorded:  # else the hang only follows from that error
+            _write_end(folder, errors.record, task, "error", error)
         # On a cluster a node may be at fault, which the supervisor or the driver decides.
         if not place.on_slurm:
             folder.quarantine_if_due(task.shard.index)
@@ -323,7 +360,11 @@ def _exit_on_hang(
 
 
 def _call(
-    folder: JobFolder, task: Task, record: Mapping[str, Any], heartbeat: Heartbeat | None
+    folder: JobFolder,
+    task: Task,
+    record: Mapping[str, Any],
+    heartbeat: Heartbeat | None,
+    errors: _ErrorRecorder,
 ) -> tuple[str, BaseException | None]:
     """Call the entry and commit; returns the outcome and the error."""
     error: BaseException | None = None
@@ -344,7 +385,7 @@ def _call(
             raised = values.missing_package(raised.name, task.job.entry)
         if isinstance(raised, TokenmillError):
             raised.scope_fix(FixScope(job=task.job.name))
-        task.log.error("%s", traceback.format_exc())
+        errors.log(error_of_entry)
         # after a commit the outputs must stay, whatever failed
         winner = _winner(folder, task)
         outcome, error = ("done", None) if winner == task.attempt else ("error", raised)
@@ -477,10 +518,8 @@ def _write_end(
         return
     ending = {"error": "", "class": ""}
     if error is not None:
-        ending = {
-            **AttemptFailure.from_error(error, folder.redactor.text).to_json(),
-            "class": error_class(error),
-        }
+        failure = AttemptFailure.from_error(error, folder.redactor.text)
+        ending = {**failure.to_json(), "class": error_class(error)}
     folder.write_attempt(
         {
             **record,
@@ -492,6 +531,8 @@ def _write_end(
             **usage,
         }
     )
+    if error is not None and task.job.layout == "gang" and not isinstance(error, GangError):
+        note_failure(folder.url, task.attempt, f"on rank {task.rank} ({task.host}): {failure.error_summary}")
 
 
 def shard_of(folder: JobFolder, job: Job) -> Shard:

@@ -275,7 +275,7 @@ def find_culprits(ranks: Sequence[AttemptRecord]) -> list[AttemptRecord]:
     """Return the ranks that ended one attempt.
 
     They are those with the most informative error, or in a hang those that the watchdog has named. Without
-    any error they are those that recorded no end.
+    any error they are those whose process ended first, or else those that recorded no end.
     """
     own = find_own_errors(ranks)
     if own and own[0].first_kind != "hang":
@@ -283,7 +283,8 @@ def find_culprits(ranks: Sequence[AttemptRecord]) -> list[AttemptRecord]:
     named = {rank for record in ranks for rank in record.hanging_ranks}
     if own or named:
         return [record for record in ranks if record.rank in named]
-    return [record for record in ranks if record.is_silent and not record.is_peer_loss]
+    silent = [record for record in ranks if record.is_silent and not record.is_peer_loss]
+    return [record for record in silent if "exit" in record.stored] or silent
 
 
 def _known_culprits(records: Iterable[AttemptRecord]) -> list[AttemptRecord]:

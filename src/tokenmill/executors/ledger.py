@@ -18,6 +18,7 @@
       status/              step, loss and times of each attempt of a training
       verdicts/            causes of a gang's failed attempts; see ``nodes.blame``
       pause.json           a server's refusal, after which all tasks wait
+      last_failure.json    cause of a gang's newest failure
       now.json             progress message of a running attempt
       stall.json           message of an attempt that has stalled on a document
       manifest.json        published when every shard is done; what the next job reads

@@ -19,6 +19,7 @@ from tokenmill.errors import ConfigError, DivergenceError, InputError
 from tokenmill.executors.activity import Activity, activity_of, resume_hint
 from tokenmill.executors.backends.queues import queue_access
 from tokenmill.executors.documents.stalls import read_stall
+from tokenmill.executors.evidence.last_failure import describe_last_failure
 from tokenmill.executors.launch import is_queued
 from tokenmill.executors.leases import is_running, machine_id
 from tokenmill.executors.ledger import JobFolder
@@ -320,13 +321,19 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueAnswer | Non
         failed=len(quarantined),
         running=len(leased),
         folder=folder.url,
-        message=message,
+        message=message if quarantined or is_cancelled else _with_last_failure(folder, message),
         left_seconds=progress.get("left_seconds"),
         shard_share=progress.get("share"),
         is_cancelled=is_cancelled,
         is_stalled=progress.get("is_stalled", False),
         activity=activity.kind if has_queue else "",
     )
+
+
+def _with_last_failure(folder: JobFolder, message: str) -> str:
+    is_gang = folder.record["job"].get("layout") == "gang"
+    failure = describe_last_failure(folder.url) if is_gang else ""
+    return message if failure in message else "; ".join(filter(None, [message, failure]))
 
 
 def _read_refusal(folder: JobFolder) -> str:

@@ -16,6 +16,7 @@ import subprocess
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -28,9 +29,11 @@ from tokenmill.errors import GangError, TokenmillError, VersionError
 from tokenmill.executors import secrets
 from tokenmill.executors.array import PoolLink, work_array
 from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.evidence.last_failure import describe_last_failure
 from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.packages import check_packages
 from tokenmill.executors.frozen.versions import check_code, code_digest, read_driver_version
+from tokenmill.executors.gangs.ending import holds_nccl, leave_nccl
 from tokenmill.executors.gangs.gang import work_gang
 from tokenmill.executors.job import Shard
 from tokenmill.executors.launch import PREEMPTIBLE_MARK, is_queued
@@ -248,10 +251,29 @@ def work(
     """
     check_version(folder)
     use_node_caches()
-    if place.world_size > 1 or folder.job.layout == "gang":
+    if place.world_size > 1:
+        return _work_with_peers(folder, place, stop)
+    if folder.job.layout == "gang":
         return _GANG_CODES[work_gang(folder, place, stop)]
     work_array(folder, place, stop, take, link)
     return _exit_code(folder, place.launch, stop)
+
+
+def _work_with_peers(folder: JobFolder, place: TaskPosition, stop: Stop) -> int:
+    """Work as one of several ranks; after an error under NCCL the process ends here, with any executor."""
+    try:
+        outcome = work_gang(folder, place, stop)
+    except BaseException:
+        if holds_nccl():
+            with contextlib.suppress(OSError):
+                print(folder.redactor.text(traceback.format_exc()), file=sys.stderr)
+            leave_nccl(EXIT_FAILED, is_orderly=False)
+        raise
+    if outcome != "done" and holds_nccl():
+        if outcome == "error":  # under torchrun the driver ends too, and cannot report it
+            _log.error("job %s: %s", folder.job.name, describe_last_failure(folder.url) or "see its logs")
+        leave_nccl(_GANG_CODES[outcome], is_orderly=outcome != "error")
+    return _GANG_CODES[outcome]
 
 
 def check_version(folder: JobFolder) -> None:

@@ -4,6 +4,9 @@ Types of values, after ``spmd_types``: R replicated, its gradient partial; I inv
 equal on all ranks; V varying; P partial, to be summed.
 
 Every collective raises GangError if a rank is lost. ``to`` and ``source`` are ranks within the group.
+
+Under NCCL a collective and its ``wait`` only order the GPU's streams, and the host runs ahead until it reads
+a value. To order files or clocks between ranks, use ``barrier`` or ``gather_objects``, which hold the host.
 """
 
 import contextlib
@@ -11,6 +14,7 @@ import datetime
 import functools
 import os
 import socket
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -22,6 +26,7 @@ from torch import Tensor, distributed
 
 from tokenmill import system
 from tokenmill.errors import GangError
+from tokenmill.executors.gangs.ending import record_error
 from tokenmill.internals import has_internal
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.parallel.mesh import Mesh
@@ -332,15 +337,27 @@ class World:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        """Disconnect; after an error at once, without waiting for the others."""
+        """Disconnect. After an error NCCL stays connected, since its teardown waits for the other ranks.
+
+        The worker then ends the process; see ``executors.gangs.ending``.
+        """
         if not self._connected:
             return
+        if kind is not None:
+            self._leave_after(sys.exception())
+            return
         try:
-            if kind is None:
-                barrier(self.everyone)
-        finally:
-            # after an error, a broken connection must not take the place of the cause
-            with contextlib.suppress(RuntimeError) if kind else _as_gang_error(f"rank {self.rank} leaving"):
+            barrier(self.everyone)
+        except BaseException as error:
+            self._leave_after(error)
+            raise
+        with _as_gang_error(f"rank {self.rank} leaving"):
+            distributed.destroy_process_group()
+
+    def _leave_after(self, error: BaseException | None) -> None:
+        record_error(error)  # first: a peer that loses this rank ends the whole gang
+        if distributed.get_backend() != "nccl":
+            with contextlib.suppress(RuntimeError):  # a broken connection must not replace the cause
                 distributed.destroy_process_group()
 
 
@@ -561,9 +578,11 @@ def _gather_bytes(data: bytes, group: Group) -> list[bytes]:
 
 
 def barrier(group: Group) -> None:
-    """Wait for all ranks of a group."""
+    """Hold the host until all ranks of a group are here."""
     if group.size > 1:
-        all_reduce(torch.zeros(1, device=group.device), group)
+        total = all_reduce(torch.zeros(1, device=group.device), group)
+        with _as_gang_error(_where("barrier", group)):
+            total.item()
 
 
 class _Works:
@@ -609,6 +628,12 @@ def _broadcast_async(tensor: Tensor, group: Group, source: int) -> Any:
     return distributed.broadcast(tensor, group.ranks[source], group=group.handle, async_op=True)
 
 
+def _is_own_fault(error: Exception) -> bool:
+    """Return whether an error in a collective comes from this rank's GPU, so that no peer is to blame."""
+    is_of_gpu = isinstance(error, torch.OutOfMemoryError | torch.AcceleratorError)
+    return is_of_gpu or "ncclUnhandledCudaError" in str(error)
+
+
 @contextlib.contextmanager
 def _as_gang_error(where: str, *also: type[Exception]) -> Iterator[None]:
     # torch's DistErrors are RuntimeErrors
@@ -616,9 +641,13 @@ def _as_gang_error(where: str, *also: type[Exception]) -> Iterator[None]:
     try:
         yield
     except kinds as error:
+        if _is_own_fault(error):
+            raise
+        first, _, rest = str(error).partition("\n")
+        reason = rest.partition("Last error:\n")[2].partition("\n")[0]  # NCCL's own words
         raise GangError(
             "lost contact with the other ranks",
             where=where,
-            got=str(error).partition("\n")[0] or type(error).__name__,
+            got=f"{first} {reason}".strip() or type(error).__name__,
             fix="check the other ranks' logs: the first error there is the cause",
         ) from error

@@ -10,6 +10,7 @@ from typing import Any
 from tokenmill import checkpoint
 from tokenmill.checkpoint import Checkpoint, State
 from tokenmill.errors import DivergenceError
+from tokenmill.executors.gangs.ending import recording_errors
 from tokenmill.executors.gangs.logged_steps import keeping_diverged_steps
 from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.checking.fast_paths import job_scope
@@ -172,7 +173,8 @@ class _TrainingLoop:
         )
         with track_job(self._task, plain(config), config.trackers, step=step) as self._tracked:
             try:
-                self._train_from(step)
+                with recording_errors():
+                    self._train_from(step)
             finally:
                 self._checkpointer.close()
                 self._watch.status.write()

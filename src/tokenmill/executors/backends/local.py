@@ -4,7 +4,7 @@ import time
 
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.backends.gpus import GpuPool
-from tokenmill.executors.backends.processes import end_processes, has_failed, start_tasks
+from tokenmill.executors.backends.processes import end_failed_gang, end_processes, has_failed, start_tasks
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import BlockingExecutor, Launch, record_intent
 from tokenmill.executors.stop import Stop
@@ -38,7 +38,7 @@ def _run_ranks(launch: Launch) -> None:
     try:
         while any(process.is_alive() for process in processes):
             if has_failed(processes):
-                end_processes(processes, grace_seconds=1.0)
+                end_failed_gang(launch, processes)
             time.sleep(LocalExecutor.poll_seconds)
     finally:
         end_processes(processes)

@@ -58,7 +58,7 @@ class ProcessesExecutor:
     def __init__(self, workers: int) -> None:
         self.workers = workers
         self._started: dict[str, list[BaseProcess]] = {}
-        self._gangs: set[str] = set()
+        self._gangs: dict[str, Launch] = {}
         self._gpus = GpuPool()
         self._ends: dict[str, dict[str, str]] = {}
 
@@ -79,7 +79,7 @@ class ProcessesExecutor:
         """Start the processes."""
         record_intent(launch, self.name)
         if launch.folder.job.layout == "gang":
-            self._gangs.add(launch.token)
+            self._gangs[launch.token] = launch
         self._started[launch.token] = start_tasks(launch, self._gpus)
 
     def live(self, launches: Sequence[Launch]) -> set[str]:
@@ -87,7 +87,7 @@ class ProcessesExecutor:
         alive: set[str] = set()
         for token, processes in list(self._started.items()):
             if token in self._gangs and has_failed(processes):
-                end_processes(processes, grace_seconds=_LOST_SECONDS)
+                end_failed_gang(self._gangs[token], processes)
             if any(process.is_alive() for process in processes):
                 alive.add(token)
             else:
@@ -182,6 +182,20 @@ def _interrupt(processes: Sequence[BaseProcess]) -> None:
 def has_failed(processes: Sequence[BaseProcess]) -> bool:
     """True if a process ended with an error; a rank that stopped on request did not."""
     return any(process.exitcode not in (None, EXIT_DONE, EXIT_STOPPED) for process in processes)
+
+
+def end_failed_gang(launch: Launch, processes: Sequence[BaseProcess]) -> None:
+    """End the peers of the ranks that have failed, and record how those ended if they could not.
+
+    Under NCCL the peers record nothing either, so the records alone would not show who was first.
+    """
+    codes = {process.pid: process.exitcode for process in processes if has_failed([process])}
+    end_processes(processes, grace_seconds=_LOST_SECONDS)
+    for record in launch.folder.attempts(launch.token):
+        code = codes.get(record["pid"])
+        if code and record["outcome"] == "running":
+            words = signal.strsignal(-code) if code < 0 else f"exit code {code}"
+            launch.folder.write_attempt({**record, "exit": words})
 
 
 def end_processes(processes: Sequence[BaseProcess], grace_seconds: float = _GRACE_SECONDS) -> None:

@@ -105,6 +105,12 @@ class RankLocation:
         )
 
 
+def _handled_error() -> Any:
+    """Return the exception in whose ``except`` or ``finally`` the main thread is; None if there is none."""
+    found = vars(sys)["_current_exceptions"]().get(threading.main_thread().ident)
+    return found[1] if isinstance(found, tuple) else found  # a triple before Python 3.12
+
+
 def _file(frame: FrameType) -> str:
     return Path(frame.f_code.co_filename).name
 
@@ -205,6 +211,8 @@ class _Watchdog:
             faulthandler.dump_traceback(file, all_threads=True)
             file.seek(0)
             task.log.error("%s; stacks of all threads:\n%s", alarm["reason"], file.read())
+        if handled := _handled_error():
+            task.log.error("this rank was handling an error:", exc_info=handled)
         task.publish(f"stands-{task.rank}", vars(RankLocation.of_process()))
         if leads:
             locations = self.gather_locations()

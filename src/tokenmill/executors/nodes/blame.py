@@ -13,6 +13,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.executors.events import Event, EventKind, record_event
 from tokenmill.executors.evidence.earlier import PEER_LOSS_PREFIX
+from tokenmill.executors.evidence.last_failure import note_failure
 from tokenmill.executors.evidence.records import AttemptRecord, as_lost
 from tokenmill.executors.failures import OWN
 from tokenmill.executors.ledger import JobFolder
@@ -99,6 +100,7 @@ def judge_attempt(
             )
         )
     _alert(folder, verdict, sorted({*end.nodes, *(record.host for record in ranks)}))
+    note_failure(folder.url, attempt, verdict.text)
     _write(folder, verdict)
     return verdict
 

@@ -117,6 +117,8 @@ def _cause_without_error(records: Sequence[AttemptRecord], end: StepEnd, nodes: 
         return Cause(kind="lost", error=next(errors, "its ranks ended"))
     has_begun = bool(suspects & began)
     what = "a rank ended unexpectedly" if has_begun else "its ranks did not start"
+    if known := [record for record in records if "exit" in record.stored]:
+        what += f" (rank {known[0].rank}: {known[0].stored['exit']})"
     is_local = is_minority(len(suspects), len(nodes)) or (len(nodes) == 1 and end.has_spare)
     return Cause(
         kind=reported or ("killed" if has_begun else "launch"),

@@ -10,6 +10,7 @@ is recomputed when it outgrows the model's original length.
 """
 
 import contextlib
+import sys
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -203,7 +204,9 @@ class Batcher:
         self._model.close()
         if close_draft := getattr(self._draft, "close", None):
             close_draft()
-        if self.engine.stage.device.type == "cuda":
+        # Freeing memory waits for the GPU, which after an error may itself wait for another rank.
+        may_block = sys.exception() is not None and self.engine.model.layout.everyone.size > 1
+        if self.engine.stage.device.type == "cuda" and not may_block:
             torch.cuda.empty_cache()
 
     def __enter__(self) -> Self:

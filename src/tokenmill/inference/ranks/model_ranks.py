@@ -10,6 +10,7 @@ time never run into a collective's timeout.
 import contextlib
 import functools
 import logging
+import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
@@ -17,6 +18,7 @@ import torch
 
 from tokenmill.environment import LOOPBACK_SOCKETS, set_defaults, unset_defaults
 from tokenmill.errors import ConfigError
+from tokenmill.executors.gangs.ending import record_error, recording_errors
 from tokenmill.executors.gangs.nccl_log import capture_nccl_log
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import resolve_engine
@@ -34,6 +36,8 @@ ModelLoader = Callable[[EngineConfig, World | None], tuple[LoadedModel, Draft | 
 """Loads a rank's part of a model, and the draft. Every rank calls it, so it must be picklable."""
 _TIMEOUT_SECONDS = 600.0
 """Of a collective; a rank may compile kernels while the others wait."""
+_ABORT_SECONDS = 10.0
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -58,7 +62,7 @@ class ModelRanks:
         self.others.send(max_rows)
         with naming_lost_rank(self.others):
             leader = LeadingBatcher(self.model.engine, self.others, max_rows=max_rows, draft=self.draft)
-        with leader:
+        with leader, recording_errors():
             yield leader
             if leader.failure is not None:
                 raise leader.failure
@@ -103,13 +107,23 @@ def open_ranks(load: ModelLoader, config: EngineConfig) -> Iterator[ModelRanks]:
 @contextlib.contextmanager
 def _aborting(world: World, others: RankProcesses) -> Iterator[None]:
     """Abort the collectives when a rank is lost or the block fails; they would wait for the timeout."""
-    others.on_loss(lambda _: world.abort())
+    others.on_loss(lambda _: _abort(world))
     try:
         yield
-    except BaseException:
+    except BaseException as error:
+        record_error(error)
         others.close(at_once=True)  # first, so that what follows is not taken for the cause
-        world.abort()
+        _abort(world)
         raise
+
+
+def _abort(world: World) -> None:
+    """Abort in a thread, since NCCL may block even there, and the error has yet to reach the user."""
+    thread = threading.Thread(target=world.abort, name="abort", daemon=True)
+    thread.start()
+    thread.join(_ABORT_SECONDS)
+    if thread.is_alive():
+        _log.warning("NCCL has not aborted within %g s; restart this process to free its GPU", _ABORT_SECONDS)
 
 
 def _run_rank(

@@ -1,0 +1,101 @@
+"""The end of a rank that fails: its error is recorded first, and nothing then waits for its peers for long.
+
+    error ─▶ record_error ─▶ the entry's cleanup, with a deadline ─▶ the attempt's end ─▶ leave_nccl
+
+Under NCCL the peers of a failed rank notice nothing, and wait in their next collective. Destroying or
+aborting the process group may wait for them, and so may its destructor when Python exits. So the process
+exits without any of these, and its executor ends the peers.
+"""
+
+import atexit
+import contextlib
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+
+from tokenmill.executors.job import TaskStopped
+
+__all__: list[str] = []
+
+MAX_CLEANUP_SECONDS = 45.0
+"""From an error to the exit; it lets a checkpoint that is being written complete, and the trackers close."""
+_MAX_TEARDOWN_SECONDS = 20.0
+_MAX_EXIT_SECONDS = 5.0
+_recorder: ContextVar[Callable[[BaseException], None] | None] = ContextVar("recorder", default=None)
+_log = logging.getLogger("tokenmill.worker")
+
+
+@contextlib.contextmanager
+def errors_recorded_by(recorder: Callable[[BaseException], None]) -> Iterator[None]:
+    """Pass the errors of ``record_error`` to a function while an entry runs."""
+    token = _recorder.set(recorder)
+    try:
+        yield
+    finally:
+        _recorder.reset(token)
+
+
+def record_error(error: BaseException | None) -> None:
+    """Write an error that will end the attempt into its log and record; a no-op outside of an attempt."""
+    recorder = _recorder.get()
+    if recorder and isinstance(error, Exception | SystemExit) and not isinstance(error, TaskStopped):
+        recorder(error)
+
+
+@contextlib.contextmanager
+def recording_errors() -> Iterator[None]:
+    """Apply ``record_error`` to a block. It belongs inside any cleanup that waits for a rank or the GPU."""
+    try:
+        yield
+    except BaseException as error:
+        record_error(error)
+        raise
+
+
+def holds_nccl() -> bool:
+    """Return whether this process has a process group of NCCL, which a custom entry may have made too."""
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is None or not (distributed.is_available() and distributed.is_initialized()):
+        return False
+    return "nccl" in distributed.get_backend()
+
+
+@contextlib.contextmanager
+def exit_after(seconds: float, code: int, what: str) -> Iterator[None]:
+    """End the process with an exit code if the block, which does ``what``, takes too long."""
+
+    def end() -> None:
+        _log.warning("%s has not ended within %g s, so this rank exits", what, seconds)
+        os._exit(code)
+
+    timer = threading.Timer(seconds, end)
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
+def leave_nccl(code: int, *, is_orderly: bool) -> None:
+    """Get rid of the process group that an attempt has left, by ending the process with ``code`` if need be.
+
+    With ``is_orderly`` the peers are expected to leave too, as after a stop, so the process may live on.
+    """
+    if is_orderly:
+        with exit_after(_MAX_TEARDOWN_SECONDS, code, "NCCL's teardown"):
+            try:
+                sys.modules["torch.distributed"].destroy_process_group()
+                return
+            except RuntimeError as error:
+                _log.warning("NCCL's teardown has failed: %s", error)
+    try:
+        with exit_after(_MAX_EXIT_SECONDS, code, "an exit handler"):
+            sys.stdout.flush()
+            sys.stderr.flush()
+            atexit._run_exitfuncs()  # they end child processes and remove temporary files
+    finally:
+        os._exit(code)
