@@ -8,6 +8,7 @@ import pytest
 import torch
 from gemma4_options import GEMMA4
 from lib.ranks import pool, succeeded
+from nccl_programs import under_nccl
 from stage_programs import answers, by_gang
 from trained import TrainedModel
 
@@ -53,7 +54,7 @@ def test_two_ranks_answer_as_one(axis: str, options: dict, tmp_path: Path) -> No
     write_index(str(tmp_path), state, [write_shard(str(tmp_path), 0, boxes)])
 
     scores, *texts = answers(Engine(model, EngineConfig(dtype="float64", batch_tokens=64, seq_len=128)))
-    gang = succeeded(pool(2).run(by_gang, str(tmp_path), {axis: 2}, mesh=Mesh(**{axis: 2})))
+    gang = succeeded(pool(2).run(under_nccl, by_gang, str(tmp_path), {axis: 2}, mesh=Mesh(**{axis: 2})))
     assert gang[0] == gang[1]
     found, *written = gang[0]
     assert written == texts

@@ -5,6 +5,7 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -13,7 +14,9 @@ from training_runs import Inputs, files, metrics, one, plots, steps, two
 
 from tokenmill import checkpoint
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.gangs.ending import errors_recorded_by
 from tokenmill.tokens.shards import open_shards
+from tokenmill.training.checkpointing.checkpointer import Checkpointer
 from tokenmill.training.optimization.mup import mup_rules
 from tokenmill.training.optimization.optimizer_config import ParameterRule
 from tokenmill.training.schedules.lr import ScheduleConfig
@@ -213,3 +216,16 @@ def test_no_tokens(tmp_path: Path, inputs: Inputs) -> None:
     short = write_tokens(tmp_path / "short.tokens", seed=1, num_documents=1)
     with pytest.raises(InputError, match="too few tokens"):
         run(changed(seq_len=4096), task_for(str(tmp_path), {"tokens": [short]}))
+
+
+def test_an_error_is_recorded_before_the_wait_for_a_checkpoint(tmp_path: Path, inputs: Inputs) -> None:
+    events: list[object] = []
+    error = ValueError("the cause")
+    with (
+        mock.patch.object(Checkpointer, "check", side_effect=error),
+        mock.patch.object(Checkpointer, "close", lambda _: events.append("closed")),
+        errors_recorded_by(events.append),
+        pytest.raises(ValueError, match="the cause"),
+    ):
+        one(tmp_path, inputs)
+    assert events[:2] == [error, "closed"]

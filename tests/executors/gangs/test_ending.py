@@ -1,0 +1,89 @@
+"""A rank's error is stored before its cleanup, and its gang ends although no peer notices anything."""
+
+import threading
+import types
+
+import pytest
+from ledgers import launch
+
+from tokenmill.errors import JobError
+from tokenmill.executors.backends.processes import ProcessesExecutor
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.evidence import last_failure
+from tokenmill.executors.gangs.ending import errors_recorded_by, record_error
+from tokenmill.executors.graph import lay_out, write_run
+from tokenmill.executors.job import Job, Recipe, Resources, TaskStopped
+from tokenmill.executors.run_state import folders_of, job_status
+from tokenmill.inference.ranks import model_ranks
+
+
+def recipe_of(fault, **resources):
+    asked = Resources(tasks=2, max_attempts=1, max_lost=1, **resources)
+    job = Job(
+        name="gang", entry="ending_entries.run", config={"fault": fault}, layout="gang", resources=asked
+    )
+    return Recipe(name="ending", inputs={}, jobs=(job,))
+
+
+def fail(tmp_path, recipe):
+    with pytest.raises(JobError):
+        run_recipe(recipe, str(tmp_path), ProcessesExecutor(2))
+    return folders_of(str(tmp_path))["gang"]
+
+
+CAUSES = {
+    "raises": "ValueError: the cause",
+    "cleanup blocks": "ValueError: the cause",
+    "killed": "rank 1: Killed",
+    "exits": "rank 1: exit code 1",
+}
+
+
+@pytest.mark.slow_except("raises", "cleanup blocks")
+@pytest.mark.parametrize("fault", CAUSES)
+def test_the_gang_ends_with_the_cause(tmp_path, fault):
+    folder = fail(tmp_path, recipe_of(fault))
+    assert "exit" not in next(each for each in folder.attempts() if each["rank"] == 0), "it has timed out"
+    assert "rank 1" in job_status(folder).message
+    assert CAUSES[fault] in last_failure.describe_last_failure(folder.url)
+    logs = "".join(path.read_text() for path in tmp_path.rglob("*.log"))
+    assert logs.count("ValueError: the cause") == ("ValueError" in CAUSES[fault])
+
+
+@pytest.mark.slow
+def test_the_watchdog_logs_the_error_of_a_custom_entry_whose_cleanup_hangs(tmp_path):
+    fail(tmp_path, recipe_of("unknown cleanup", hang_seconds=3))
+    assert any("ValueError: the cause" in path.read_text() for path in tmp_path.rglob("*.log"))
+
+
+def test_status_shows_the_first_cause_of_the_last_failure_for_a_while(tmp_path, monkeypatch):
+    recipe = recipe_of("")
+    nodes = lay_out(recipe, str(tmp_path))
+    write_run(recipe, str(tmp_path), nodes)
+    folder = nodes["gang"].folder
+    launch(folder, "0" * 8)
+    for name, cause in [("a", "long ago"), ("b", "on rank 1"), ("b", "on rank 0")]:
+        last_failure.note_failure(folder.url, name, cause)
+    assert job_status(folder).message == "attempt b failed on rank 1"
+    monkeypatch.setattr(last_failure, "_SHOWN_SECONDS", -1)
+    assert job_status(folder).message == ""
+
+
+def test_a_stop_is_no_error():
+    recorded = []
+    with errors_recorded_by(recorded.append):
+        for ending in (None, TaskStopped(), KeyboardInterrupt()):
+            record_error(ending)
+    assert not recorded
+
+
+def test_the_error_of_an_engine_is_recorded_first_and_outlasts_an_abort_that_blocks(monkeypatch, caplog):
+    events, released, error = [], threading.Event(), ValueError("the cause")
+    others = types.SimpleNamespace(on_loss=lambda _: None, close=lambda at_once: events.append("closed"))
+    monkeypatch.setattr(model_ranks, "_ABORT_SECONDS", 0.01)
+    aborting = model_ranks._aborting(types.SimpleNamespace(abort=lambda: released.wait(60)), others)
+    with errors_recorded_by(events.append), pytest.raises(ValueError, match="the cause"), aborting:
+        raise error
+    released.set()
+    assert events == [error, "closed"]
+    assert "NCCL has not aborted" in caplog.text
