@@ -187,3 +187,18 @@ def test_a_lost_peer_is_a_gang_error_however_torch_reports_it(error: Exception) 
         pending.wait()
     with pytest.raises(GangError, match="lost contact"):
         _ = pending.is_done
+
+
+@pytest.mark.parametrize(("own", "network"), [(node()[0], ""), (node(ib0=2)[1], "IB")])
+def test_a_rank_on_a_gpu_reads_the_transport_of_its_first_collective(tmp_path, monkeypatch, own, network):
+    def all_reduce(world):
+        Path(os.environ["NCCL_DEBUG_FILE"]).write_text("n1:7:9 [0] NCCL INFO Using network IB\n")
+
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr("tokenmill.environment._defaults", {})
+    monkeypatch.setattr(gang, "_meet", lambda *_: (None, own))
+    monkeypatch.setattr(gang, "World", lambda **_: None)
+    monkeypatch.setattr(gang, "check_sum", all_reduce)
+    task = task_for(str(tmp_path), {}, world_size=2)
+    gang.connect(task, Mesh(dp=2), torch.device("cuda"), timeout_seconds=1)
+    assert task.findings["nccl"]["network"] == network

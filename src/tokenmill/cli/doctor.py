@@ -15,7 +15,7 @@ from typing import Annotated
 import typer
 
 from tokenmill import recipes, storage
-from tokenmill.api.driving import with_secrets
+from tokenmill.api.driving import warn_of_fabric_settings, with_secrets
 from tokenmill.api.estimates import build_request
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement
 from tokenmill.api.plan_view import show_plan
@@ -24,7 +24,7 @@ from tokenmill.config import Override, parse_overrides
 from tokenmill.doctor.diagnosis import Diagnosis, diagnose
 from tokenmill.doctor.evidence import read_evidence
 from tokenmill.doctor.gang_size import GangSize, gang_size
-from tokenmill.doctor.hardware import hardware_text
+from tokenmill.doctor.hardware import gpu_name, hardware_text
 from tokenmill.doctor.page import doctor_page
 from tokenmill.doctor.recipe.planning import CheckPlan, plan_checks
 from tokenmill.doctor.recipe.results import RecipeResult, judge_recipe, read_job_result
@@ -83,6 +83,10 @@ class DoctorOptions:
         list[str] | None,
         typer.Option("--job", help="A job of --recipe to check; repeatable. Default: all with GPUs."),
     ] = None
+    hardware: Annotated[
+        str,
+        typer.Option("--hardware", help="Hardware file with the speeds to expect. Default: by the GPU."),
+    ] = ""
     run_dir: Annotated[
         str, typer.Option("--run-dir", help="Folder of the results, on the file system of your runs.")
     ] = "runs/doctor"
@@ -111,6 +115,8 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
     own = [Override.from_value(f"jobs.doctor.resources.{key}", n) for key, n in size.resources().items()]
     own.append(Override.from_value("jobs.doctor.config.started", str(started)))
     recipe = recipes.load_recipe("doctor", [*own, *of_doctor])
+    expected = load_hardware(options.hardware) if options.hardware else None
+    warn_of_fabric_settings(recipe, run_dir, executor)
     plan = _plan_recipe(options, [each for each in given if each not in of_doctor], recipe)
     if not output.quiet:
         print(f"{'would check' if options.dry_run else 'checking'} {size}", file=sys.stderr)
@@ -127,7 +133,8 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
     except SubmissionError as error:
         error.fill("ask for less: ", "ask for less: --nodes N, --gpus-per-node N, ")
         raise
-    diagnosis = diagnose(evidence, site.name if site else socket.gethostname(), site, _known_hardware())
+    known = _known_hardware(expected, gpu_name(evidence))
+    diagnosis = diagnose(evidence, site.name if site else socket.gethostname(), site, known)
     diagnosis = replace(diagnosis, findings=[*diagnosis.findings, *judge_trial(trial)])
     if plan is not None:
         diagnosis = _check_recipe(diagnosis, plan, options.run_dir, placement, output)
@@ -161,6 +168,8 @@ def _plan_recipe(options: DoctorOptions, overrides: Sequence[str], own: Recipe) 
             raise ConfigError("a job without its recipe", where="--job", fix="--recipe NAME")
         return None
     recipe = load_without_data(options.recipe, overrides)
+    if options.hardware:
+        recipe = replace(recipe, hardware=load_hardware(options.hardware))
     plan = plan_checks(recipe, options.job or (), functools.partial(build_request, recipe), own.jobs[0])
     for name, gang in plan.gangs.items():
         resources = gang.jobs[0].resources
@@ -228,7 +237,10 @@ def _run_gang(
     return folder, failure
 
 
-def _known_hardware() -> list[Hardware]:
+def _known_hardware(given: Hardware | None, device_name: str) -> list[Hardware]:
+    """Return the shipped descriptions, or the user's, which holds for the devices whatever their name."""
+    if given:
+        return [replace(given, device_name=device_name)]
     folder = Path(recipes.find("hardware", "cpu", "configs/hardware")).parent
     return [load_hardware(str(path)) for path in sorted(folder.glob("*.yaml"))]
 
