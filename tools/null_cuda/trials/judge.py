@@ -7,6 +7,7 @@ import json
 import math
 import multiprocessing
 import multiprocessing.pool
+import os
 import re
 import sys
 import traceback
@@ -39,10 +40,15 @@ _SOUND_SETUPS = {
 _ranks: list[multiprocessing.pool.Pool] = []
 
 
+def _start_rank() -> None:
+    os.environ["NULL_GPU_MODE"] = "compute"  # the stub copies bytes only then
+    worker.install("compute")
+
+
 def _execute(run: Run) -> list[Outcome]:
     """Return the outcome on each rank."""
     while len(_ranks) < run.num_ranks:
-        _ranks.append(multiprocessing.get_context("fork").Pool(1, worker.install, ("compute",)))
+        _ranks.append(multiprocessing.get_context("fork").Pool(1, _start_rank))
     with work_folder() as folder:
         arguments = run, folder, write_inputs(run, folder)
         started = [_ranks[rank].apply_async(run_rank, (*arguments, rank)) for rank in range(run.num_ranks)]
