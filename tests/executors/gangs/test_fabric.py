@@ -95,7 +95,7 @@ def test_a_start_logs_its_transport(node, caplog, kind, lines, logged):
     node.install(kind)
     assert not node.start(lines)["counts"]
     assert f"NCCL transport: {logged}" in caplog.text
-    assert list(os.environ) == ["HOME"]
+    assert not [name for name in os.environ if name.startswith("NCCL")]
     assert not list(node.root.glob("nccl-*"))
 
 

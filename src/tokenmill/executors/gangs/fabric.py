@@ -52,7 +52,7 @@ def reporting_transport(task: Task, *, spans_nodes: bool) -> Iterator[None]:
     with capture_nccl_log() as log:
         try:
             yield
-        except GangError:
+        except (GangError, RuntimeError):  # torch raises the latter
             _log_clues(task, log)
             raise
     transport = log.read()

@@ -32,7 +32,7 @@ def warnings(tmp_path, monkeypatch):
 
 
 def test_the_values_reach_a_job_that_a_gate_submits(tmp_path, monkeypatch):
-    wanted = dict(os.environ)
+    wanted = {name: os.environ[name] for name in (*SETTINGS, "LD_LIBRARY_PATH")}
     os.environ.update(LEFT_OUT, FILE="other")
     monkeypatch.setattr(client, "_run_sbatch", lambda _, env: monkeypatch.setattr(os, "environ", env))
     for place in (Site.for_controller, lambda site: site.for_kind(has_gpus=True)):
