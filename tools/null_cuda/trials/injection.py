@@ -1,9 +1,12 @@
 """Spoils a kernel's outputs after each of its launches, also in the replay of a CUDA graph."""
 
+import inspect
+import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
 from null_cuda.trials import traces
 from null_cuda.trials.catalogue import Target
@@ -29,6 +32,12 @@ class Fault:
         part.copy_((part.float() * (1 + self.size * signs)).clamp(-largest, largest))
 
 
+def _find_direction() -> str:
+    """Return the innermost pass on the stack, so that a recomputation counts as forward."""
+    names = (frame.f_code.co_name for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    return next((name for name in names if name in ("forward", "backward")), "forward")
+
+
 class Injector:
     """Takes the place of ``compute.interpret``.
 
@@ -43,9 +52,10 @@ class Injector:
     def __call__(self, real: Callable[..., None], executor: Any, call: Any) -> None:
         """Run a kernel."""
         given = dict(zip(executor.arg_names, call[0], strict=False)) | call[1]
-        traces.launch(real, executor, {name: given[name] for name in executor.arg_names})
+        with np.errstate(all="ignore"):  # masked lanes take the logarithm of zero
+            traces.launch(real, executor, {name: given[name] for name in executor.arg_names})
         kernel = f"{executor.fn.__module__.rpartition('.')[2]}.{executor.fn.__name__}"
-        direction = "forward" if torch._C._current_graph_task_id() == -1 else "backward"
+        direction = _find_direction()
         self.launches.append((kernel, direction))
         fault = self._fault
         if fault and (fault.target.kernel, fault.target.direction) == (kernel, direction):
