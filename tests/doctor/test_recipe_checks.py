@@ -32,7 +32,7 @@ def plan(name, *overrides, jobs=()):
 def check(gang, run_dir):
     [node] = lay_out(gang, str(run_dir)).values()
     job.run(config.build(job.JobCheckConfig, node.job.config, "test"), new_task(node.folder.url))
-    return read_job_result(node.folder, "", "logs")
+    return read_job_result(node.job, node.folder, "", "logs")
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def test_a_dry_run_places_the_gang_by_its_job_and_not_by_the_nodes_to_check(tmp_
         ("--job train", "--recipe NAME"),
         ("--recipe llama-8b --job trian", "--job train"),
         ("--recipe llama-8b", "too few GPUs"),
-        ("--recipe llama-8b --set jobs.train.config.parallel.tp=3", "parallel.tp"),
+        ("--recipe llama-8b --set jobs.train.config.parallel.tp=3", "do not fill the mesh"),
         ("--recipe sft", "--set inputs.model="),
         ("--recipe tokens", "leave out --recipe"),
     ],

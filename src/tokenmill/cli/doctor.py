@@ -200,7 +200,8 @@ def _check_recipe(
         except SubmissionError as error:  # the results so far must still be reported
             folder = lay_out(gang, url)[name].folder
             failure = str(error)
-        jobs.append(read_job_result(folder, failure, f"tokenmill logs {shlex.quote(own_dir)} {name}/0"))
+        logs = f"tokenmill logs {shlex.quote(own_dir)} {name}/0"
+        jobs.append(read_job_result(gang.jobs[0], folder, failure, logs))
     result = RecipeResult(name=plan.name, jobs=jobs, left_out=plan.left_out)
     return replace(diagnosis, findings=[*diagnosis.findings, *judge_recipe(result)], recipe=result)
 

@@ -31,7 +31,7 @@ def unchecked(engine):
     return Engine(engine.model, replace(engine.config, check_first_step=False))
 
 
-@pytest.mark.slow_except("experts", "mamba")
+@pytest.mark.slow_except("experts")
 @pytest.mark.parametrize("model", MODELS)
 def test_a_sound_model_passes_and_gives_the_same_results(model):
     engine = engine_of(MODELS[model], dtype="float32")
@@ -106,12 +106,13 @@ def test_rounding_does_not_change_the_experts_of_the_probe():
     assert before.unique().tolist() == [0, 1, 2, 3]
 
 
-@pytest.mark.slow_except("dp", "pp")
+@pytest.mark.slow_except("dp")
 @pytest.mark.parametrize("axis", ["dp", "tp", "pp"])
 def test_the_fault_of_one_rank_is_turned_off_on_all(axis):
     assert succeeded(pool(2).run(check_by_gang, mesh=Mesh(**{axis: 2}))) == [{"paged_attention"}] * 2
 
 
+@pytest.mark.slow
 def test_a_kernel_that_raises_in_a_divided_model_costs_one_attempt(tmp_path):
     attempt = [check_with_error, str(tmp_path / "jobs" / "answer")]
     assert succeeded(pool(2).run(*attempt, mesh=Mesh(tp=2))) == ["no such kernel"] * 2

@@ -69,7 +69,7 @@ def _check_pretraining(config: TrainerConfig, sizes: TransformerConfig, task: Ta
     ):
         identity = RunIdentity(model=plain(sizes), config=plain(config), tokenizer_sha256="")
         config = resolve_auto(config, task, world, identity)
-        check_pretraining(config, task, build_learner(config, sizes, world, loader), 1)
+        check_pretraining(config, task, world, build_learner(config, sizes, world, loader), 1)
 
 
 def _check_engine(config: EngineConfig, sizes: TransformerConfig, task: Task) -> None:

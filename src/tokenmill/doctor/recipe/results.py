@@ -6,6 +6,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.doctor.findings import Finding
+from tokenmill.executors.job import Job
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.estimate import EstimateTable
 
@@ -40,13 +41,13 @@ class RecipeResult:
     """Jobs with GPUs for which there is no check."""
 
 
-def read_job_result(folder: JobFolder, failure: str, logs: str) -> JobResult:
+def read_job_result(job: Job, folder: JobFolder, failure: str, logs: str) -> JobResult:
     """Read the verdicts of a gang, finished or not."""
     urls = [each.url for each in storage.list_files(folder.at("progress", "first_step_check"))]
     return JobResult(
-        job=folder.job.name,
-        ranks=folder.job.resources.tasks,
-        config=folder.job.config,
+        job=job.name,
+        ranks=job.resources.tasks,
+        config=job.config,
         verdicts={url.rpartition("/")[2].removesuffix(".json"): storage.read_json(url) for url in urls},
         failure=" ".join(failure.split()),
         logs=logs,
