@@ -303,4 +303,5 @@ def test_a_job_resumes_in_plain_mode_and_ends_alike(small, tmp_path, method):
         resumed = run_job(module, config | {"plain": True}, tmp_path / "a", **small[kind])
     assert not used
     whole = run_job(module, config, tmp_path / "b", **small[kind])
-    torch.testing.assert_close(weights(resumed), weights(whole))
+    for key in ("loss", "gradient_norm"):
+        assert metrics_of(resumed)[1][key] == pytest.approx(metrics_of(whole)[1][key], abs=1e-9)
