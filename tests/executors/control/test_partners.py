@@ -1,5 +1,8 @@
 """A trainer and its sampler on the GPUs of one machine."""
 
+from dataclasses import replace
+from types import SimpleNamespace
+
 import pytest
 from sharing_jobs import make_job, make_recipe, read_marks
 
@@ -8,6 +11,8 @@ from tokenmill.errors import JobError, SubmissionError
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.backends.processes import ProcessesExecutor
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.control.partners import MachineRoom
+from tokenmill.executors.graph import lay_out
 
 GPU = {"gpus": 1, "max_attempts": 1}
 
@@ -47,3 +52,11 @@ def test_a_sampler_does_not_wait_for_a_trainer_that_has_failed(tmp_path):
     with pytest.raises(JobError) as raised:
         run_recipe(make_recipe(trainer, sampler), str(tmp_path / "run"), ProcessesExecutor(2))
     assert raised.value.got == "t: ValueError: this shard cannot be done"
+
+
+def test_an_evaluation_takes_no_gpu_before_the_training_that_it_follows(tmp_path):
+    follower = replace(make_job(tmp_path, "f", resources=GPU), config={"folder": "t", "last_step": 9})
+    nodes = lay_out(make_recipe(follower, make_job(tmp_path, "t", ranks=1, resources=GPU)), str(tmp_path))
+    progress = {"t": SimpleNamespace(launches=[SimpleNamespace(token="a")])}
+    room = MachineRoom(nodes, ProcessesExecutor(2), progress, lambda _: True)
+    assert [room.count_tasks(follower, 1, live) for live in (set(), {"a"})] == [0, 1]

@@ -16,6 +16,7 @@ from tokenmill.alignment import session
 from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.errors import ConfigError, GpuMemoryError, JobError
 from tokenmill.executors.failures import error_class, grow_resources, quarantine_reason
+from tokenmill.executors.gangs.ending import errors_recorded_by, record_error
 from tokenmill.executors.job import Resources
 from tokenmill.executors.nodes.suspects import StepEnd, find_cause
 from tokenmill.models.presets import preset
@@ -67,13 +68,14 @@ def attempt(request, allocator, monkeypatch, tmp_path, caplog):
         monkeypatch.setattr(session, "connect", lambda *_, **__: contextlib.nullcontext(world))
         return session.open_session(OfflineConfig(parallel=parallel, check_first_step=False), task)
 
-    def run(error=None, gpu="h100", **options):
+    def run(error=None, gpu="h100", recorded=None, **options):
         parallel = ParallelConfig(**options)
         world = world_on(monkeypatch, *REPORTED[gpu], parallel.mesh(8))
         found = SimpleNamespace(error=None, job=request.param)
         try:
             with (pretrain if request.param == "train" else tune)(world, parallel) as opened:
                 found.options, found.cap = opened.options, allocator.share
+                record_error(recorded)
                 if error:
                     raise error
         except (GpuMemoryError, JobError) as raised:
@@ -104,6 +106,14 @@ def test_the_smaller_choice_stays_except_on_larger_gpus(attempt):
     first = attempt(FULL)
     assert attempt().options == attempt().options != first.options
     assert attempt(gpu="h200").options == large
+
+
+def test_a_rank_whose_cleanup_never_ends_has_lowered_the_budget(attempt):
+    errors = []
+    with errors_recorded_by(errors.append):
+        first = attempt(recorded=FULL)
+    assert list(map(error_class, errors)) == ["gpu_oom"]
+    assert attempt().gib < first.gib
 
 
 def test_what_a_user_wrote_stays(attempt):

@@ -183,7 +183,7 @@ class Driver:
             name: JobProgress(launches=launches_of(node.folder)) for name, node in nodes.items()
         }
         self._shared = SharedLaunches(nodes, executor, self._progress)
-        self._room = MachineRoom(nodes, executor, self._progress, self._is_due)
+        self._room = MachineRoom(nodes, executor, self._progress, self._is_open)
         self._complete: dict[str, JobStatus] = {}
         self._scheduler_outage = SchedulerOutage(self._lock.run_url, clock)
         self._obstacles = ObstacleWatch(executor, clock)
@@ -463,8 +463,8 @@ class Driver:
     def _has_inputs(self, node: Node) -> bool:
         return all(parent in self._complete for parent in node.parents)
 
-    def _is_due(self, name: str) -> bool:
-        return self._has_inputs(self.nodes[name]) and not (name in self._complete or self._has_failed(name))
+    def _is_open(self, name: str) -> bool:
+        return not (name in self._complete or self._has_failed(name))
 
     def _remaining(self, node: Node) -> list[int]:
         """Remaining shards; none before there is a plan."""

@@ -46,7 +46,7 @@ class MachineRoom:
         nodes: the run's jobs.
         executor: starts tasks.
         progress: the driver's state of each job.
-        is_due: whether a job has its inputs, and has neither ended nor failed.
+        is_open: whether a job has neither ended nor failed.
     """
 
     def __init__(
@@ -54,14 +54,14 @@ class MachineRoom:
         nodes: Mapping[str, Node],
         executor: Executor,
         progress: Mapping[str, JobProgress],
-        is_due: Callable[[str], bool],
+        is_open: Callable[[str], bool],
     ) -> None:
         self._executor = executor
         self._gpus = executor if isinstance(executor, SharesGpus) else None
         self._pairs = list_pairs(node.job for node in nodes.values()) if self._gpus else []
         self._nodes = nodes
         self._progress = progress
-        self._is_due = is_due
+        self._is_open = is_open
 
     def has_slot(self, name: str, live: set[str]) -> bool:
         """Return whether a worker is free; a job that a running one waits for needs none."""
@@ -71,17 +71,21 @@ class MachineRoom:
         """As ``SharesGpus.room``, with regard to the jobs that need each other."""
         if self._gpus is None or not job.resources.mean_gpus:
             return num_tasks
+        # An evaluation of a training's checkpoints waits for them, and must not take the training's GPUs.
+        followed = str(job.config.get("folder")) if "last_step" in job.config else ""
+        if followed in self._nodes and self._is_open(followed) and not self._is_running(followed, live):
+            return 0
         if awaited := self._find_awaited(live):
             return self._gpus.room(job, num_tasks) if job.name in awaited else 0
-        for pair in filter(self._is_open, self._pairs):
-            if job.name == pair.sampler.name and not self._is_running(pair.trainer.name, live):
+        for pair in filter(self._competes, self._pairs):
+            if job.name == pair.sampler.name:
                 return 0
             if job.name == pair.trainer.name and not self._has_room(pair, self._gpus):
                 return 0
         return self._gpus.room(job, num_tasks)
 
-    def _is_open(self, pair: JobPair) -> bool:
-        return pair.competes_for_gpus and not any(self._nodes[job.name].folder.manifest() for job in pair)
+    def _competes(self, pair: JobPair) -> bool:
+        return pair.competes_for_gpus and all(self._is_open(job.name) for job in pair)
 
     def _has_room(self, pair: JobPair, gpus: SharesGpus) -> bool:
         if refusal := find_partner_refusal(pair, self._executor):
@@ -97,6 +101,9 @@ class MachineRoom:
             if len(idle) == 1 and self._is_due(idle[0]):
                 awaited.update(idle)
         return awaited
+
+    def _is_due(self, name: str) -> bool:
+        return self._is_open(name) and not any(map(self._is_open, self._nodes[name].parents))
 
     def _is_running(self, name: str, live: set[str]) -> bool:
         return any(launch.token in live for launch in self._progress[name].launches)

@@ -38,6 +38,19 @@ def errors_recorded_by(recorder: Callable[[BaseException], None]) -> Iterator[No
         _recorder.reset(token)
 
 
+@contextlib.contextmanager
+def translating_errors(translate: Callable[[BaseException], BaseException]) -> Iterator[None]:
+    """Replace a block's error by another, in ``record_error`` too: the cleanup after that may never end."""
+    recorder = _recorder.get()
+    with errors_recorded_by(lambda error: recorder(translate(error)) if recorder else None):
+        try:
+            yield
+        except Exception as error:
+            if (translated := translate(error)) is error:
+                raise
+            raise translated from error
+
+
 def record_error(error: BaseException | None) -> None:
     """Write an error that will end the attempt into its log and record; a no-op outside of an attempt."""
     recorder = _recorder.get()

@@ -7,6 +7,7 @@ choice that was planned far below it would be made again.
 """
 
 import contextlib
+import functools
 import gc
 import re
 from collections.abc import Callable, Iterator
@@ -16,6 +17,7 @@ import torch
 
 from tokenmill import storage
 from tokenmill.errors import GpuMemoryError, JobError, TokenmillError
+from tokenmill.executors.gangs.ending import translating_errors
 from tokenmill.executors.job import Task
 from tokenmill.parallel.devices import capped_allocator
 from tokenmill.training.compute_settings import allow_varying_sizes
@@ -67,13 +69,18 @@ def guarding_memory(task: Task, device: torch.device, choice: MemoryChoice | Non
             "anew, remove %s",
             locate_budget(task),
         )
-    with capped_allocator(device, budget.allocator_share):
-        try:
-            yield
-        except Exception as error:
-            if (cause := _find_memory_error(error)) is None:
-                raise
-            raise _lower_budget(task, choice, cause) from error
+    translate = functools.partial(_translate, task, choice)
+    with capped_allocator(device, budget.allocator_share), translating_errors(translate):
+        yield
+
+
+def _translate(task: Task, choice: MemoryChoice, error: BaseException) -> BaseException:
+    """Return the error that ends the attempt; a second call records the same budget."""
+    if (cause := _find_memory_error(error)) is None:
+        return error
+    translated = _lower_budget(task, choice, cause)
+    translated.__cause__ = error
+    return translated
 
 
 def _find_memory_error(error: BaseException | None) -> BaseException | None:
