@@ -1,4 +1,4 @@
-"""What differs under NCCL. Parity runs under the same semantics, wherever it takes ``gpu_paths``."""
+"""What differs under NCCL. Parity runs under the same semantics, in its variant ``AS_ON_GPUS``."""
 
 import nccl_programs
 import pytest

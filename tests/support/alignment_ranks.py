@@ -5,6 +5,7 @@ from dataclasses import replace
 from unittest import mock
 
 from lib.alignment_jobs import run_task, task_of
+from lib.nccl_semantics import nccl_semantics
 from lib.parity_runs import gpu_paths
 
 from tokenmill.alignment import session
@@ -27,7 +28,7 @@ def gradients(world, module, config, folder, inputs):
 
 
 def gradients_as_on_gpus(*arguments):
-    with gpu_paths():
+    with gpu_paths(), nccl_semantics():
         return gradients(*arguments)
 
 

@@ -285,6 +285,11 @@ def test_some_blocks_are_recomputed_as_on_gpus(model: str, layout: str, kind: st
 
 
 @pytest.mark.slow
+def test_a_ring_that_passes_keys_on_as_on_gpus() -> None:
+    check("llama tied", Case(mesh=Mesh(cp=4), options={}), num_steps=2, variant=AS_ON_GPUS)
+
+
+@pytest.mark.slow
 def test_muon_with_key_heads_that_ranks_share() -> None:
     check("llama, window", Case(mesh=Mesh(tp=4), options={}), num_steps=2, variant=MUON_AND_MASKS)
 

@@ -22,7 +22,6 @@ from unittest import mock
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves
 
 from tokenmill.parallel import collectives
 
@@ -51,7 +50,8 @@ def _has_memory(tensor: Tensor) -> bool:
 
 def _read_bytes(tensor: Tensor) -> bytes:
     assert _has_memory(tensor), "memory was freed in flight"
-    return tensor.view(-1).view(torch.uint8).numpy().tobytes() if tensor.numel() else b""
+    # The copy is needed since memory that numpy has seen can no longer be resized.
+    return tensor.clone().view(-1).view(torch.uint8).numpy().tobytes() if tensor.numel() else b""
 
 
 class _LateWork:
@@ -108,7 +108,7 @@ class Stream(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if self._awaited:
-            self.before_use(tree_leaves((args, kwargs)))
+            self.before_use([*args, *(kwargs or {}).values()])
         return func(*args, **(kwargs or {}))
 
     def enqueue(self, work: _LateWork) -> None:
@@ -120,8 +120,9 @@ class Stream(TorchFunctionMode):
 
     def before_use(self, values: Sequence[Any]) -> None:
         """Complete the awaited collectives up to the last that writes one of these values."""
+        nested = [item for each in values if isinstance(each, list | tuple) for item in each]
         with torch._C.DisableTorchFunction():
-            used = {each.untyped_storage()._cdata for each in values if isinstance(each, Tensor)}
+            used = {each.untyped_storage()._cdata for each in (*values, *nested) if isinstance(each, Tensor)}
         while any(used & work.storages for work in self._awaited):
             self._awaited.popleft().deliver()
 

@@ -11,6 +11,7 @@ from unittest import mock
 
 import numpy as np
 import torch
+from lib.nccl_semantics import nccl_semantics
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -212,7 +213,7 @@ class Variant:
     optimizer: Literal["adamw", "muon"] = "adamw"
     mask_documents: bool = False
     as_on_gpus: bool = False
-    """See ``gpu_paths``; one process, the reference, never takes them."""
+    """See ``gpu_paths`` and ``nccl_semantics``; one process, the reference, never takes them."""
 
 
 PLAIN, MUON_AND_MASKS = Variant(), Variant(optimizer="muon", mask_documents=True)
@@ -266,7 +267,10 @@ def train(
     variant: Variant = PLAIN,
 ) -> Trace:
     """Train some steps and record everything."""
-    with gpu_paths() if variant.as_on_gpus else contextlib.nullcontext():
+    with (
+        gpu_paths() if variant.as_on_gpus else contextlib.nullcontext(),
+        nccl_semantics() if variant.as_on_gpus else contextlib.nullcontext(),
+    ):
         return _trace(
             make_learner(world, model, parallel, dtype, variant), num_steps, overlap=variant.as_on_gpus
         )

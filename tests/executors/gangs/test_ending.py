@@ -39,7 +39,7 @@ CAUSES = {
 }
 
 
-@pytest.mark.slow_except("raises", "cleanup blocks")
+@pytest.mark.slow_except("raises")
 @pytest.mark.parametrize("fault", CAUSES)
 def test_the_gang_ends_with_the_cause(tmp_path, fault):
     folder = fail(tmp_path, recipe_of(fault))
