@@ -140,9 +140,9 @@ def test_experts_that_tie_raise_no_alarm():
 
 
 def test_a_model_that_amplifies_rounding_raises_no_alarm(monkeypatch):
-    learner = small_learner(replace(SMALL, num_layers=3), torch.bfloat16)
+    learner = small_learner(replace(SMALL, num_layers=4), torch.bfloat16)
     for name, weight in learner.model.chunks[0].named_parameters():
-        if ".attention." in name:  # sharp attention, as after a long training
+        if name.startswith("layers.") and weight.dim() > 1:  # sharp attention, as after a long training
             weight.detach().mul_(30)
 
     def round_once(gate, up):
