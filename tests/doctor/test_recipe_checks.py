@@ -100,6 +100,27 @@ def test_a_wrong_kernel_of_an_engine_is_a_fault_with_its_name(model, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", ["moe-30b", "own-model", "chat-model", "train-and-evaluate", "mamba-2"])
+def test_the_gangs_of_shipped_recipes_have_valid_configs(name):
+    for gang in plan(name).values():
+        assert config.build(job.JobCheckConfig, gang.jobs[0].config, name).models
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["dpo", "rlhf", "verifiable-rewards", "evaluate", "continue-pretraining"])
+def test_every_job_of_a_recipe_with_a_given_model_passes(name, model, tmp_path):
+    recipe = recipes.load_recipe(name, need_inputs=False)
+    overrides = [
+        f"inputs.{key}={model}" for key in recipe.inputs if key in ("model", "checkpoint", "checkpoints")
+    ]
+    overrides += [
+        f"jobs.{each.name}.config.max_tokens=32" for each in recipe.jobs if "max_tokens" in each.config
+    ]
+    results = [check(gang, tmp_path) for gang in plan(name, *overrides).values()]
+    assert list(judge_recipe(RecipeResult(name=name, jobs=results))) == []
+
+
+@pytest.mark.slow
 def test_the_command_checks_a_job_on_its_two_ranks(tmp_path):
     overrides = [*TINY, "jobs.train.resources={tasks: 2}", "jobs.doctor.config.matmul_seconds=0.1"]
     words = ["--recipe", "llama-8b", "--ranks-per-node", "1", *(f"--set={each}" for each in overrides)]
