@@ -24,7 +24,7 @@ from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.hardware import measured_hardware, training_speed
 from tokenmill.doctor.journal import CheckJournal, RankRecord, read_records
 from tokenmill.doctor.kernel_checks import check_kernels
-from tokenmill.doctor.recipe.job import AlignmentJob, JobCheckConfig
+from tokenmill.doctor.recipe.config import AlignmentJob, JobCheckConfig
 from tokenmill.doctor.recipe.rank import check_job
 from tokenmill.doctor.workloads import layouts, small_model
 from tokenmill.executors.gangs.flight_recorder import request_flight_record, start_flight_recorder

@@ -26,7 +26,7 @@ from tokenmill.doctor.evidence import read_evidence
 from tokenmill.doctor.gang_size import GangSize, gang_size
 from tokenmill.doctor.hardware import gpu_name, hardware_text
 from tokenmill.doctor.page import doctor_page
-from tokenmill.doctor.recipe.planning import CheckPlan, plan_checks
+from tokenmill.doctor.recipe.config import CheckPlan
 from tokenmill.doctor.recipe.results import RecipeResult, judge_recipe, read_job_result
 from tokenmill.doctor.submission import judge_trial
 from tokenmill.doctor.tables import kernel_table, main_tables
@@ -138,11 +138,8 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
     diagnosis = replace(diagnosis, findings=[*diagnosis.findings, *judge_trial(trial)])
     if plan is not None:
         diagnosis = _check_recipe(diagnosis, plan, options.run_dir, placement, output)
-    facts = {
-        "run folder": run_dir,
-        "started": units.moment(started),
-        "took": units.duration(time.time() - started),
-    }
+    took = units.duration(time.time() - started)
+    facts = {"run folder": run_dir, "started": units.moment(started), "took": took}
     _report(diagnosis, options, facts, output)
     if diagnosis.num_faults:
         raise typer.Exit(1)
@@ -167,6 +164,8 @@ def _plan_recipe(options: DoctorOptions, overrides: Sequence[str], own: Recipe) 
         if options.job:
             raise ConfigError("a job without its recipe", where="--job", fix="--recipe NAME")
         return None
+    from tokenmill.doctor.recipe.planning import plan_checks  # reading a model's sizes imports torch
+
     recipe = load_without_data(options.recipe, overrides)
     if options.hardware:
         recipe = replace(recipe, hardware=load_hardware(options.hardware))

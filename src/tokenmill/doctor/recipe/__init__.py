@@ -2,7 +2,7 @@
 
     planning (a gang for each job) ──► job ──► rank (random_inputs) ──► verdicts ──► results
 
-Only ``rank`` and ``random_inputs`` import torch.
+``config``, ``job`` and ``results`` import no torch.
 """
 
 __all__: list[str] = []

@@ -1,12 +1,13 @@
 """From a user's recipe to gangs without inputs, each of which checks one of its jobs."""
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from tokenmill import config
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.planning.origins import max_tokens_at, sizes_at
-from tokenmill.doctor.recipe.job import AlignmentJob, JobCheckConfig, run
+from tokenmill.doctor.recipe.config import AlignmentJob, CheckPlan, JobCheckConfig
+from tokenmill.doctor.recipe.job import run
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
@@ -22,18 +23,6 @@ from tokenmill.training.trainer_config import TrainerConfig
 __all__: list[str] = []
 
 _Options = TrainerConfig | ModelOptions | EngineConfig
-
-
-@dataclass(frozen=True, kw_only=True)
-class CheckPlan:
-    """The gangs that check a recipe."""
-
-    name: str
-    """Of the recipe."""
-    gangs: Mapping[str, Recipe]
-    """Name of a job -> a recipe of one gang with that name."""
-    left_out: tuple[str, ...]
-    """Jobs with GPUs for which there is no check."""
 
 
 def plan_checks(

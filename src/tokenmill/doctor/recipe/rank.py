@@ -17,7 +17,7 @@ from tokenmill.alignment.planning.work import HeldModel, Work
 from tokenmill.alignment.reinforcement.sampling import build_policy_engine
 from tokenmill.alignment.session import fit_job
 from tokenmill.alignment.weights import Role
-from tokenmill.doctor.recipe.job import AlignmentJob, JobCheckConfig
+from tokenmill.doctor.recipe.config import AlignmentJob, JobCheckConfig
 from tokenmill.doctor.recipe.random_inputs import RandomStream, UntrainedCheckpoint, random_examples
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import InputOrigin
