@@ -16,6 +16,10 @@ from tokenmill.kernels.checking.fast_paths import job_scope, turned_off
 
 
 class _Watch(TorchDispatchMode):
+    @classmethod
+    def _should_skip_dynamo(cls):
+        return False  # or every rank would import the compiler, which takes seconds
+
     def __init__(self):
         super().__init__()
         self.seen = collections.Counter()
