@@ -14,8 +14,9 @@ from training_programs import task_for
 from tokenmill.environment import LOOPBACK_SOCKETS, NETWORK_INTERFACE
 from tokenmill.errors import GangError, NodeError
 from tokenmill.parallel.addresses import Address, Route
-from tokenmill.parallel.collectives import FileStore, PendingCollective, store_file
+from tokenmill.parallel.collectives import FileStore, PendingCollective
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.parallel.rendezvous import store_file
 from tokenmill.training import gang
 
 CPU = torch.device("cpu")

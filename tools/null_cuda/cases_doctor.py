@@ -32,8 +32,9 @@ from tokenmill.executors.job import Resources
 from tokenmill.executors.named_files import load_hardware
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.models.presets import preset
-from tokenmill.parallel.collectives import FileStore, World, all_reduce, store_file
+from tokenmill.parallel.collectives import FileStore, World, all_reduce
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.parallel.rendezvous import store_file
 
 __all__: list[str] = []
 

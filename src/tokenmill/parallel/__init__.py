@@ -7,6 +7,7 @@
     layout                one rank's groups, and the placement of its parameter shards
     devices               device and dtype of a job
     gpu_check             the device of a task, and the test of its GPU
+    rendezvous            the file of a store, and the wait for all ranks
     addresses             network addresses of this node, and routes to another
     parts                 sharding arithmetic, without torch
     autograd_collectives  differentiable collectives

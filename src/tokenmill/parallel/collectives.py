@@ -15,8 +15,6 @@ import functools
 import os
 import socket
 import sys
-import tempfile
-import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -32,6 +30,7 @@ from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.messages import decode_message, encode_message
 from tokenmill.parallel.own_time import OwnTime
+from tokenmill.parallel.rendezvous import wait_for_ranks
 
 __all__ = [
     "Group",
@@ -203,39 +202,6 @@ class FileStore(Store):
         with _as_gang_error(self._where):
             self.handle = distributed.FileStore(system.descriptor_path(descriptor))  # type: ignore[attr-defined]
         self.handle.set_timeout(datetime.timedelta(seconds=timeout_seconds))
-
-
-@contextlib.contextmanager
-def store_file() -> Iterator[str]:
-    """Yield the path of a new file of mode 0600 for a ``FileStore``, and unlink it after the block."""
-    # TMPDIR comes last, since it may be a file system without flock.
-    folder = next((each for each in system.MEMORY_FOLDERS if os.access(each, os.W_OK)), None)
-    with tempfile.NamedTemporaryFile(prefix="tokenmill-rendezvous-", dir=folder) as file:
-        yield file.name
-
-
-def wait_for_ranks(
-    count: Callable[[str], int],
-    rank: int,
-    world_size: int,
-    *,
-    timeout_seconds: float,
-    check: Callable[[], None],
-) -> None:
-    """Wait until the counters that ``count`` reads show that all ranks have called ``Store.arrive``."""
-    deadline = time.monotonic() + timeout_seconds
-    while count("arrived") < world_size:
-        check()
-        if time.monotonic() > deadline:
-            missing = [other for other in range(world_size) if not count(f"arrived/{other}")]
-            raise GangError(
-                "ranks did not come to the rendezvous",
-                where=f"rank {rank} of {world_size}",
-                expected=f"all ranks within {timeout_seconds:g} s",
-                got=f"missing: rank {', '.join(map(str, missing))}",
-                fix="check the missing ranks' logs",
-            )
-        time.sleep(0.02)
 
 
 class World:

@@ -27,8 +27,9 @@ from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.ranks.lockstep import LeadingBatcher, follow, naming_lost_rank
 from tokenmill.inference.ranks.rank_processes import LeaderLink, RankProcesses
 from tokenmill.kernels.checking.fast_paths import FastPath, off_now, turn_off
-from tokenmill.parallel.collectives import FileStore, Store, World, barrier, store_file
+from tokenmill.parallel.collectives import FileStore, Store, World, barrier
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.parallel.rendezvous import store_file
 
 __all__ = ["ModelLoader", "ModelRanks", "open_ranks"]
 
