@@ -163,15 +163,11 @@ def show_plan(
 
     def show() -> None:
         print_summary(summary, recipe, has_details=view.has_details)
-        if not view.has_details:
-            return
-        totals = _describe_totals(hours, cost, value["typical_core_hours"], site.core_hour_cost)
-        print_plan(previews, "\n".join([*limits, *totals, "nothing was written or submitted"]))
-        print_estimates(predicted)
-        if recipe.sweep:
-            print(f"\n{recipe.sweep.describe([job.name for job in recipe.jobs])}")
-        if recipe.budget:
-            print_budget(asdict(recipe.budget))
+        if view.has_details:
+            totals = _describe_totals(hours, cost, value["typical_core_hours"], site.core_hour_cost)
+            print_plan(previews, "\n".join([*limits, *totals, "nothing was written or submitted"]))
+            print_estimates(predicted)
+            _print_sweep_and_budget(recipe)
 
     output.show(value, show, quiet)
     check_estimates(predicted)
@@ -181,6 +177,13 @@ def show_plan(
     return RunPlan(
         jobs=by_name, estimates=value["outlooks"], core_hours=hours, cost=cost, summary=value["summary"]
     )
+
+
+def _print_sweep_and_budget(recipe: Recipe) -> None:
+    if recipe.sweep:
+        print(f"\n{recipe.sweep.describe([job.name for job in recipe.jobs])}")
+    if recipe.budget:
+        print_budget(asdict(recipe.budget))
 
 
 def _find_other_stops(

@@ -129,6 +129,8 @@ class JobPair(NamedTuple):
         alone = (
             f"let the trainer sample: --set 'jobs.{name}.config.rollouts+={{sampler: engine, num_parts: 0}}'"
         )
+        if "vllm" in self.sampler.config:
+            alone += f" in place of the options of jobs.{self.sampler.name}"
         parallel = self.trainer.config.get("parallel", {})
         tp, pp, cp, ep = (parallel.get(axis, 1) for axis in ("tp", "pp", "cp", "ep"))
         num_ranks = (max_gpus - self.sampler.resources.gpus) // max(1, asked.gpus)

@@ -192,7 +192,7 @@ def _build_environment(program: str) -> dict[str, str]:
     environment = variables()
     path = environment.get("PATH", os.defpath).split(os.pathsep)
     found = shutil.which(program)
-    # pipx and uv install a link to the program, which lies beside its helpers.
+    # pipx and uv install a link to the program, which is beside its helpers.
     files = (os.path.abspath(found), os.path.realpath(found)) if found else ()
     folders = [folder for folder in dict.fromkeys(map(os.path.dirname, files)) if folder not in path]
     return environment | {"PATH": os.pathsep.join([*folders, *path])}
