@@ -1,6 +1,6 @@
 """NCCL's transport, read from its log: no function of NCCL or torch returns it.
 
-    NCCL at level INFO ──▶ a file on the node ──▶ ``Transport``
+    NCCL at level INFO ──▶ a file on the node ──▶ ``NcclTransport``
                                               └─▶ the lines that the user asked for, where they asked
 
 NCCL has one log, and reads its settings once in a process (its debug.cc). So the log is diverted before the
@@ -36,8 +36,8 @@ _log = logging.getLogger("tokenmill.task")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Transport:
-    """How NCCL connects one rank, in NCCL's own words."""
+class NcclTransport:
+    """The connections of one rank, in NCCL's own words."""
 
     network: str = ""
     """Network between nodes, such as IB, Libfabric or Socket; empty if the log names none."""
@@ -46,7 +46,7 @@ class Transport:
     links: tuple[str, ...] = ()
     """Kinds of the connections to its neighbours, such as P2P, SHM and NET/GDRDMA."""
 
-    def with_line(self, line: str) -> "Transport":
+    def with_line(self, line: str) -> "NcclTransport":
         """Return the transport with what a line of NCCL's log adds."""
         if match := _PROVIDER.search(line):
             return replace(self, provider=match[1])
@@ -114,7 +114,7 @@ class NcclLog:
     """
 
     def __init__(self, settings: Mapping[str, str]) -> None:
-        self.transport = Transport()
+        self.transport = NcclTransport()
         self.clues: list[str] = []
         self._level = settings.get("NCCL_DEBUG", "").upper()
         self._is_verbose = self._level in ("INFO", "ABORT", "TRACE")
@@ -164,7 +164,7 @@ class NcclLog:
         while not self._closed.wait(_POLL_SECONDS):
             self.read()
 
-    def read(self) -> Transport:
+    def read(self) -> NcclTransport:
         """Take in the new lines, and return the transport."""
         with self._lock:
             while self.is_open and (data := os.read(self._descriptor, 1 << 16)):
