@@ -98,20 +98,33 @@ def _plain() -> Iterator[None]:
         yield
 
 
+@functools.cache
+def _is_composite(func: Any) -> bool:
+    if func.overloadpacket.__name__ in FUSED:
+        return False
+    return torch._C._dispatch_has_kernel_for_dispatch_key(func.name(), _COMPOSITE)
+
+
+@functools.cache
+def _has_no_values(func: Any) -> bool:
+    is_view = func.is_view or torch.Tag.inplace_view in func.tags
+    return bool(is_view or func.overloadpacket.__name__ in _NO_VALUES) and not _is_composite(func)
+
+
 class _Compute(TorchDispatchMode):  # type: ignore[no-untyped-call]
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        tensors, name = _tensors((args, kwargs)), func.overloadpacket.__name__
+        if _has_no_values(func):
+            return func(*args, **kwargs)
+        tensors, name = _tensors((*args, *kwargs.values())), func.overloadpacket.__name__
         target = None if kwargs.get("device") is None else torch.device(kwargs["device"]).type
         if func.namespace == "c10d":
             return _collective(func, args, kwargs)
         if target == "meta" or not (target == "cuda" or any(tensor.is_cuda for tensor in tensors)):
             return func(*args, **kwargs)
-        if name not in FUSED and torch._C._dispatch_has_kernel_for_dispatch_key(func.name(), _COMPOSITE):
+        if _is_composite(func):
             with self:
                 return func._op_dk(_COMPOSITE, *args, **kwargs)
-        if func.is_view or name in _NO_VALUES or torch.Tag.inplace_view in func.tags:
-            return func(*args, **kwargs)
         if name == "_grouped_mm" and torch.cuda.get_device_capability()[0] in _GROUPED_ON_DEVICE:
             return _twice(func, args, kwargs)
         if name in _INDEXING:

@@ -44,7 +44,7 @@ def _compute(method: Any, *arguments: Any) -> Any:
 
 def _convert(real: Any, values: Any, source: Any, target: Any, mode: Any) -> Any:
     if not {source.name, target.name} - {"bf16", "fp32"}:
-        return round_to_bfloat16(values)
+        return values if mode is None else round_to_bfloat16(values)  # a plain cast is rounded afterwards
     if source.name in ("bf16", "fp32") and target.name in _FP8:
         return torch.tensor(values).to(_FP8[target.name]).view(torch.uint8).numpy()
     return real(values, source, target, mode)

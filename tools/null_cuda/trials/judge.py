@@ -113,7 +113,7 @@ def _try_unchecked(job: str, name: str) -> Row:
 def _find_smallest(job: str, target: Target, extent: str, name: str) -> Row:
     """Find the power of two that is noticed in bfloat16 while its half is not; nothing else may be blamed."""
     run = _plan_run(job, target, extent, "bfloat16")
-    _sound_outcome(run)
+    _sound_outcome(replace(run, is_checked=False))
 
     @functools.cache
     def is_found(rung: int) -> bool:
@@ -158,7 +158,9 @@ def _list_trials(num_seeds: int) -> Iterator[tuple[str, Trial]]:
         yield f"control/{job}/a fault without the check", functools.partial(_try_unchecked, job)
         for target in (each for each in TARGETS if job in each.jobs):
             name = f"{job}/{target.kernel}/{target.direction}"
-            for extent in ("all rows", "last row", "one rank"):
+            # Two ranks cost several times as much, so the jobs take turns.
+            has_turn = job == target.jobs[TARGETS.index(target) % len(target.jobs)]
+            for extent in ("all rows", "last row", *(["one rank"] if has_turn else [])):
                 yield f"fault/{name}/{extent}", functools.partial(_try_fault, job, target, extent)
             # SFT has the comparison of pretraining, so its table would be much the same.
             for extent in ("all rows", "last row") if job in (target.jobs[0], "serving") else ():
@@ -189,6 +191,7 @@ def main(pattern: str, num_seeds: int) -> int:
     for module in ("torch._dynamo", "tokenmill.training.training_loop", "tokenmill.alignment.loop"):
         importlib.import_module(module)  # seconds, which every rank would spend again
     gc.freeze()
+    gc.set_threshold(50_000)
     try:
         return report("kernel_faults", [_run_trial(name, trial) for name, trial in chosen.items()])
     finally:
