@@ -12,6 +12,7 @@ from tokenmill.kernels import swiglu
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.checking.verdicts import forcing_checks
 from tokenmill.parallel.sharded_weights import ShardedWeights
+from tokenmill.training.first_step import passes
 from tokenmill.training.first_step.check import check_batch
 
 
@@ -82,6 +83,12 @@ def train_checked(rank, fault, in_plain, *arguments):
     """Run the trainer with a fault of the fast path, or of plain mode."""
     with forcing_checks(), faulty_swiglu(fault, lambda: is_on("swiglu") != in_plain):
         return train(rank, *arguments)
+
+
+def train_until_the_search(rank, *arguments):
+    """Run the trainer with a faulty kernel; the first pass after the mismatch runs out of memory."""
+    with mock.patch.object(passes._BlockWatcher, "_disturb", side_effect=torch.OutOfMemoryError):
+        return train_checked(rank, "forward", False, *arguments)
 
 
 def align(world, is_checked, *arguments):

@@ -8,9 +8,10 @@ from unittest import mock
 
 import pytest
 import torch
-from first_step_ranks import check, check_layout, faulty_swiglu, train_checked
+from first_step_ranks import check, check_layout, faulty_swiglu, train_checked, train_until_the_search
 from lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, gpu_paths, make_learner
 from lib.ranks import pool, succeeded
+from nccl_programs import under_nccl
 from training_programs import MODEL, changed, one_world
 from training_runs import files, metrics, one
 
@@ -163,7 +164,7 @@ def test_fp8_raises_no_alarm():
         assert check(learner).outcome == "passed"
 
 
-@pytest.mark.slow_except("dp+zero1")
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_every_layout_passes_and_keeps_its_bits(layout):
     case = LAYOUTS[layout]
@@ -188,6 +189,14 @@ def test_all_ranks_agree_on_a_fault(layout, fault, path):
     case = LAYOUTS[layout]
     [verdict] = set(succeeded(pool(2).run(check_layout, "llama tied", case.parallel, fault, mesh=case.mesh)))
     assert verdict.off == (path,)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["dp+zero1", "zero2", "ep"])
+def test_the_check_waits_for_its_collectives_under_nccl(layout):
+    case = LAYOUTS[layout]
+    results = pool(2).run(under_nccl, check_layout, "moe", case.parallel, "none", mesh=case.mesh)
+    assert {verdict.outcome for verdict in succeeded(results)} == {"passed"}
 
 
 def test_a_job_warns_falls_back_and_remembers(tmp_path, inputs, caplog):
@@ -241,6 +250,12 @@ def test_an_error_in_a_gang_costs_one_attempt(fault, in_plain, outcomes, tmp_pat
     assert all(isinstance(each, Exception) for each in first)
     succeeded(second)
     assert {subject: each.outcome for subject, each in stored(tmp_path).items()} == outcomes
+
+
+@pytest.mark.slow
+def test_a_gang_that_ends_during_the_search_does_not_go_on_with_the_fault(tmp_path, inputs):
+    pool(2).each(train_until_the_search, str(tmp_path), inputs, CONFIG, "a0", {}, 2)
+    assert stored(tmp_path)["training"].off == tuple(FAST_PATHS)
 
 
 def test_a_verdict_holds_only_for_its_gpu_software_layout_and_options(monkeypatch):

@@ -146,6 +146,8 @@ class _Comparison:
         except Exception as error:  # whatever a kernel or its compiler raises
             if self._everyone.size > 1 or isinstance(error, TokenmillError):
                 raise
+            if model.device.type == "cuda":
+                torch.cuda.synchronize(model.device)  # raises again if the error has ended CUDA's context
             self._error = describe_error(error)
             self._is_out_of_memory = isinstance(error, torch.OutOfMemoryError)
         if found is None:
@@ -153,6 +155,5 @@ class _Comparison:
                 chunk.zero_grad()
             gc.collect()  # the frames of the error hold activations
         if model.device.type == "cuda":
-            torch.cuda.synchronize(model.device)  # raises again if the error has ended CUDA's context
             torch.cuda.empty_cache()  # the next pass has other sizes, and would find fragments
         return found

@@ -10,7 +10,7 @@ import torch
 
 from tokenmill.errors import GpuMemoryError, TokenmillError
 from tokenmill.executors.job import Task
-from tokenmill.kernels.checking.fast_paths import in_plain_mode, turn_off
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, in_plain_mode, turn_off
 from tokenmill.kernels.checking.search import find_suspect
 from tokenmill.kernels.checking.verdicts import (
     CheckVerdict,
@@ -33,6 +33,7 @@ OpenWorkload = Callable[[int], contextlib.AbstractContextManager[Workload]]
 """Divisor of the sequences' length -> the context in which there is such a microbatch."""
 
 _DIVISORS = (1, 2, 4, 8, 16)
+_PASSES_IF_EQUAL = 2
 _SAVE_NO_MEMORY = ("rope", "flash_library", "batched_collectives", "overlap")
 
 
@@ -85,6 +86,7 @@ class JobCheck:
             return CheckVerdict(outcome="unchecked", detail="plain mode would not fit into the GPU's memory")
         if divisor > 1:
             self._task.log.info("the first-step check takes 1/%d of each sequence, to fit in memory", divisor)
+        self._num_passes = 0
         with open_workload(divisor) as work:
             return check_workload(work, functools.partial(self._watching_pass, subject))
 
@@ -107,7 +109,10 @@ class JobCheck:
         self._num_passes += 1
         name = f"pass {self._num_passes} of the first-step check"
         try:
-            with self._task.doing(name, name), reporting_compilations(lambda: self._task.tell(name)):
+            with (
+                self._task.doing(f"{subject}, {name}", name),
+                reporting_compilations(lambda: self._task.tell(name)),
+            ):
                 yield
         except Exception as error:
             if self._everyone.size == 1 or isinstance(error, TokenmillError):
@@ -127,7 +132,11 @@ class JobCheck:
         """Store what the next attempt must leave out, so that it does not end with the same error."""
         detail = f"a pass on rank {self._everyone.rank} raised {describe_error(error)}"
         if isinstance(error, torch.OutOfMemoryError) or in_plain_mode():
-            write_verdict(self._url, subject, CheckVerdict(outcome="unchecked", detail=detail))
+            verdict = CheckVerdict(outcome="unchecked", detail=detail)
+            if self._num_passes > _PASSES_IF_EQUAL:
+                detail = f"the results differ from plain mode, and then {detail}"
+                verdict = CheckVerdict(outcome="unexplained", off=tuple(FAST_PATHS), detail=detail)
+            write_verdict(self._url, subject, verdict)
         elif suspect := find_suspect(error):  # the subject stays open, so the other fast paths get checked
             write_verdict(self._url, suspect, CheckVerdict(outcome="faulty", off=(suspect,), detail=detail))
         else:
