@@ -14,7 +14,7 @@ from torch import Tensor
 from tokenmill.kernels import grouped_mm
 from tokenmill.kernels.checking.verdicts import CheckVerdict, forcing_checks
 from tokenmill.training.first_step import check, job, passes
-from tokenmill.training.first_step.pretraining import check_pretraining
+from tokenmill.training.first_step.pretraining import check_learner
 from tokenmill.training.learner import Learner, build_learner
 from tokenmill.training.planning.fitting import usable_bytes
 from tokenmill.training.trainer_config import TrainerConfig
@@ -27,7 +27,7 @@ def build_checked_learner(
 ) -> Learner:
     """Return ``build_learner``'s result after the check that a training begins with."""
     learner = build_learner(config, model, world, loader, **options)
-    check_pretraining(config, task_of(Path("train").absolute(), {}), world, learner, 1)
+    check_learner(config, task_of(Path("train").absolute(), {}), world, learner, 1)
     return learner
 
 

@@ -38,7 +38,7 @@ from tokenmill.training.checkpointing.saving import LocalTensor
 from tokenmill.training.checkpointing.start_model import check_places
 from tokenmill.training.compute_settings import collecting_together, compute_settings
 from tokenmill.training.custom.callbacks import Callbacks, FinishedStep
-from tokenmill.training.first_step.pretraining import check_pretraining
+from tokenmill.training.first_step.pretraining import check_learner
 from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
 from tokenmill.training.job_outputs import publish_outputs
@@ -191,7 +191,7 @@ class _TrainingLoop:
         self._tracked.log_records(self._checkpointer.metrics)
         self._tracked.log_records(self._hook.earlier_records(step))
         self._learner.start(self._task, has_new_tokens=self._data.has_new_tokens)
-        check_pretraining(self._config, self._task, self._world, self._learner, step + 1)
+        check_learner(self._config, self._task, self._world, self._learner, step + 1)
         self._comparison.measure_before(step)
         if self._comparison.first[:1] == [step]:
             point = {"consumed_tokens": self._batches.consumed_tokens(step)}

@@ -32,7 +32,7 @@ from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.compute_settings import allow_varying_sizes, compute_settings
-from tokenmill.training.first_step.pretraining import check_pretraining
+from tokenmill.training.first_step.pretraining import check_learner
 from tokenmill.training.gang import connect
 from tokenmill.training.learner import build_learner
 from tokenmill.training.loader import Loader
@@ -69,7 +69,7 @@ def _check_pretraining(config: TrainerConfig, sizes: TransformerConfig, task: Ta
     ):
         identity = RunIdentity(model=plain(sizes), config=plain(config), tokenizer_sha256="")
         config = resolve_auto(config, task, world, identity)
-        check_pretraining(config, task, world, build_learner(config, sizes, world, loader), 1)
+        check_learner(config, task, world, build_learner(config, sizes, world, loader), 1)
 
 
 def _check_engine(config: EngineConfig, sizes: TransformerConfig, task: Task) -> None:

@@ -22,7 +22,7 @@ from tokenmill.values import plain
 __all__: list[str] = []
 
 
-def check_pretraining(config: TrainerConfig, task: Task, world: World, learner: Learner, step: int) -> None:
+def check_learner(config: TrainerConfig, task: Task, world: World, learner: Learner, step: int) -> None:
     """Check the first microbatch of the step that comes next, if that is due. A collective."""
     model = learner.model
     if not (config.check_first_step and is_check_due(model.device)) or step > config.num_steps:
