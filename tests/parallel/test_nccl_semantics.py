@@ -1,4 +1,4 @@
-"""What differs under NCCL. Parity runs under the same semantics, in its variant ``AS_ON_GPUS``."""
+"""Ranks under NCCL's semantics. Parity runs under them too, in its variant ``AS_ON_GPUS``."""
 
 import nccl_programs
 import pytest
