@@ -83,6 +83,15 @@ def test_sketches_estimate_distances_and_see_one_row_among_thousands():
     assert reference.locate("rows", found) == "rows at token 4095 of rank 0"
 
 
+@pytest.mark.parametrize(("num_tokens", "deviation"), [(2, 0.01), (4096, 0.08)])
+def test_the_loss_of_few_tokens_may_deviate_more(num_tokens, deviation):
+    expected, found = Sketches(), Sketches()
+    expected.add_mean_loss(torch.tensor(1.0 * num_tokens), num_tokens)
+    found.add_mean_loss(torch.tensor(1.08 * num_tokens), num_tokens)
+    deviations = Reference(expected, one_world().everyone, 0.0).measure_deviations(found)
+    assert deviations == pytest.approx({"the loss": deviation}, rel=1e-4)
+
+
 @pytest.mark.slow_except("last row", "raises in backward")
 @pytest.mark.parametrize(
     "fault", ["forward", "backward", "direction", "last row", "nan", "raises", "raises in backward"]

@@ -31,7 +31,7 @@ def build_checked_learner(
     return learner
 
 
-def _trace_check(work: passes.Workload, around_pass: check.AroundPass) -> CheckVerdict:
+def _trace_check(work: passes.CheckWorkload, around_pass: check.AroundPass) -> CheckVerdict:
     facts = {"usable": usable_bytes(torch.cuda.get_device_properties(0).total_memory)}
     with recording(facts):
         verdict = check.check_workload(work, around_pass)

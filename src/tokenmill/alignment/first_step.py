@@ -1,4 +1,4 @@
-"""What the first-step check needs of an alignment job: plain mode's memory, and shorter examples."""
+"""The first-step check of an alignment job: plain mode's memory, and shorter examples."""
 
 import functools
 from dataclasses import replace

@@ -54,8 +54,8 @@ from tokenmill.parallel.schedule import forward_only
 from tokenmill.parallel.tensor_parallel import enter
 from tokenmill.training.first_step.check import check_workload
 from tokenmill.training.first_step.job import JobCheck
-from tokenmill.training.first_step.passes import Workload
-from tokenmill.training.first_step.sketches import LOSS, Sketches
+from tokenmill.training.first_step.passes import CheckWorkload
+from tokenmill.training.first_step.sketches import Sketches
 from tokenmill.training.parallel_config import check
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.values import plain
@@ -258,7 +258,7 @@ class ExampleModel(ParallelModel):
 
     def _build_workload(
         self, examples: Sequence[Example], divisor: int, *, learn: bool, is_fused: bool
-    ) -> Workload:
+    ) -> CheckWorkload:
         """Return this rank's first microbatch with the mean output as its loss.
 
         The method's own loss may have no gradient, as when all advantages are zero.
@@ -280,11 +280,11 @@ class ExampleModel(ParallelModel):
                 finish_step(self.buckets)
             if found:
                 outputs_t = torch.cat(list(found.values()))
-                sketches.add_scalars(LOSS, -outputs_t.sum() / num_scored)
+                sketches.add_mean_loss(-outputs_t.sum(), num_scored)
                 if not is_fused:
                     sketches.add_scalars("the model's output", outputs_t)
 
-        return Workload(model=self, run=run, learns=learn, accumulates=len(members) > 1)
+        return CheckWorkload(model=self, run=run, learns=learn, accumulates=len(members) > 1)
 
     def _divide(self, examples: Sequence[Example]) -> tuple[list[int], list[list[int]]]:
         """Return the tokens of every example, and which of them are in each of this rank's microbatches."""

@@ -20,6 +20,7 @@ from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.checkpointing.start_model import find_start_model
 from tokenmill.training.learner import Learner
 from tokenmill.training.loader import Loader, Stream
+from tokenmill.training.parallel_config import check
 from tokenmill.training.schedules.mixture import mixture_stages
 from tokenmill.training.streams import IN_BLOCKS, ShortStream, TokenStream, build_stream
 from tokenmill.training.trainer_config import TrainerConfig
@@ -173,6 +174,17 @@ class TrainingData:
         if len(stream) or stream.num_tokens < 2:
             return stream
         return ShortStream(shards, seq_len=config.seq_len, mask_document_starts=config.mask_document_starts)
+
+
+def open_data(
+    config: TrainerConfig, task: Task, opener: Callable[[str, Sequence[Piece]], Sequence[TokenSource]]
+) -> TrainingData:
+    """Open the data, which determines the model, and check that model against the layout."""
+    data = TrainingData(config, task, opener)
+    dp = config.parallel.mesh(task.world_size).dp
+    counts = {stage.batch_size // (config.microbatch_size * dp) for stage in config.batches.stages}
+    check(config.parallel, data.model, seq_len=config.seq_len, num_microbatches=sorted(counts))
+    return data
 
 
 def _check_inputs(config: TrainerConfig, task: Task) -> None:

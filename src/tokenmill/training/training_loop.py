@@ -51,7 +51,6 @@ from tokenmill.training.monitoring.status import inherit_curves
 from tokenmill.training.monitoring.step_log import StepLog
 from tokenmill.training.monitoring.watch import Watch
 from tokenmill.training.optimization.update import CURRENT_RULES
-from tokenmill.training.parallel_config import check
 from tokenmill.training.planning.auto_options import choose_options
 from tokenmill.training.planning.out_of_memory import guarding_memory
 from tokenmill.training.samples.advice import advising_on_data
@@ -60,7 +59,7 @@ from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import learning_rate
 from tokenmill.training.tracking.tracked_job import track_job
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.training.training_data import TrainingData, gather_footers, shared_shards
+from tokenmill.training.training_data import TrainingData, gather_footers, open_data, shared_shards
 from tokenmill.values import plain
 
 __all__ = ["Opener", "train"]
@@ -90,7 +89,7 @@ def train(
     mesh = config.parallel.mesh(task.world_size)
     config.batches.check_division(microbatch_size=config.microbatch_size, dp=mesh.dp)
     shared = [] if opener else shared_shards(config, task)
-    data = None if shared else _open_data(config, task, opener or open_pieces)
+    data = None if shared else open_data(config, task, opener or open_pieces)
     device = choose_task_device(config.device, task)
     with (
         compute_settings(device, num_threads=config.num_threads, products=config.products),
@@ -99,20 +98,11 @@ def train(
     ):
         if data is None:
             footers = gather_footers(shared, world.everyone)
-            data = _open_data(config, task, functools.partial(open_pieces, footers=footers))
+            data = open_data(config, task, functools.partial(open_pieces, footers=footers))
         with contextlib.closing(data.loader):
             config, choice = choose_options(config, task, world, data.identity(config))
             with guarding_memory(task, device, choice):
                 _TrainingLoop(config, task, world, data, tracker or NoTracker(), hook).run()
-
-
-def _open_data(config: TrainerConfig, task: Task, opener: Opener) -> TrainingData:
-    """Open the data, which determines the model, and check that model against the layout."""
-    data = TrainingData(config, task, opener)
-    dp = config.parallel.mesh(task.world_size).dp
-    counts = {stage.batch_size // (config.microbatch_size * dp) for stage in config.batches.stages}
-    check(config.parallel, data.model, seq_len=config.seq_len, num_microbatches=sorted(counts))
-    return data
 
 
 def open_pieces(

@@ -1,4 +1,4 @@
-"""How far two sound computations of a model may differ, by their dtype.
+"""Limits on the difference between two sound computations of a model, by their dtype.
 
 A deviation is the L2 norm of a difference, relative to that of the values.
 """

@@ -21,7 +21,7 @@ from tokenmill.kernels.checking.search import find_faulty
 from tokenmill.kernels.checking.tolerance import rounding_unit, tolerance
 from tokenmill.kernels.checking.verdicts import CheckVerdict
 from tokenmill.parallel.collectives import gather_objects
-from tokenmill.training.first_step.passes import Workload, batch_workload, comparable_passes, run_pass
+from tokenmill.training.first_step.passes import CheckWorkload, batch_workload, comparable_passes, run_pass
 from tokenmill.training.first_step.sketches import LOSS, Reference, Sketches, kind_of
 from tokenmill.training.loader import Batch
 from tokenmill.training.parallel_model import ParallelModel
@@ -42,7 +42,7 @@ def check_batch(model: ParallelModel, batch: Batch) -> CheckVerdict:
     return check_workload(batch_workload(model, batch))
 
 
-def check_workload(work: Workload, around_pass: AroundPass = contextlib.nullcontext) -> CheckVerdict:
+def check_workload(work: CheckWorkload, around_pass: AroundPass = contextlib.nullcontext) -> CheckVerdict:
     """Compare a microbatch with plain mode, on any device. A collective.
 
     It turns nothing off, and of the model it changes only the gradients. An error in a pass becomes a part of
@@ -60,7 +60,7 @@ def describe_error(error: BaseException) -> str:
 class _Comparison:
     """The passes of one check."""
 
-    def __init__(self, work: Workload, around_pass: AroundPass) -> None:
+    def __init__(self, work: CheckWorkload, around_pass: AroundPass) -> None:
         self._work = work
         self._around_pass = around_pass
         self._everyone = work.model.layout.everyone

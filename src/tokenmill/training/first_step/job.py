@@ -22,14 +22,14 @@ from tokenmill.kernels.checking.verdicts import (
 from tokenmill.kernels.jit import reporting_compilations
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.training.first_step.check import check_workload, describe_error
-from tokenmill.training.first_step.passes import Workload
+from tokenmill.training.first_step.passes import CheckWorkload
 from tokenmill.training.parallel_model import ParallelModel
 
 __all__: list[str] = []
 
 FitsPlain = Callable[[int, bool], bool]
 """Whether plain mode fits, given a divisor of the sequences' length and whether all blocks are recomputed."""
-OpenWorkload = Callable[[int], contextlib.AbstractContextManager[Workload]]
+OpenWorkload = Callable[[int], contextlib.AbstractContextManager[CheckWorkload]]
 """Divisor of the sequences' length -> the context in which there is such a microbatch."""
 
 _DIVISORS = (1, 2, 4, 8, 16)

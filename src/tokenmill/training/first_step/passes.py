@@ -29,7 +29,7 @@ _NOISE_UNITS = 0.5  # the largest error of one rounding
 
 
 @dataclass(frozen=True, kw_only=True)
-class Workload:
+class CheckWorkload:
     """A model and a microbatch."""
 
     model: ParallelModel
@@ -43,7 +43,7 @@ class Workload:
 
 def batch_workload(
     model: ParallelModel, batch: Batch, *, z_loss: float = 0.0, accumulates: bool = True
-) -> Workload:
+) -> CheckWorkload:
     """Return the workload of pretraining on this rank's slice of a microbatch."""
     num_tokens = batch.labels.numel()
 
@@ -52,11 +52,11 @@ def batch_workload(
         finish_step(model.buckets)
         sketches.add_scalars(LOSS, total / (count * num_tokens))
 
-    return Workload(model=model, run=run, accumulates=accumulates)
+    return CheckWorkload(model=model, run=run, accumulates=accumulates)
 
 
 @contextlib.contextmanager
-def comparable_passes(work: Workload) -> Iterator[None]:
+def comparable_passes(work: CheckWorkload) -> Iterator[None]:
     """Prepare a model for ``run_pass``, and restore its weights and buffers afterwards. A collective.
 
     Matrices of zeros, such as LoRA's B, get random values, since no gradient would pass them.
@@ -85,7 +85,7 @@ def find_zero_matrices(model: ParallelModel) -> dict[str, tuple[Tensor, Placemen
     }
 
 
-def run_pass(work: Workload, *, count: int, recomputes: bool, noise_seed: int = 0) -> Sketches:
+def run_pass(work: CheckWorkload, *, count: int, recomputes: bool, noise_seed: int = 0) -> Sketches:
     """Compute the microbatch with the fast paths that are on, and return its sketches. A collective.
 
     Args:

@@ -8,7 +8,7 @@ from tokenmill.executors.job import Task
 from tokenmill.kernels.checking.verdicts import is_check_due
 from tokenmill.parallel.collectives import World
 from tokenmill.training.first_step.job import FitsPlain, JobCheck
-from tokenmill.training.first_step.passes import Workload, batch_workload
+from tokenmill.training.first_step.passes import CheckWorkload, batch_workload
 from tokenmill.training.learner import Learner
 from tokenmill.training.loader import Batch
 from tokenmill.training.parallel_model import ParallelModel
@@ -31,7 +31,7 @@ def check_learner(config: TrainerConfig, task: Task, world: World, learner: Lear
     accumulates = largest > config.microbatch_size * model.layout.dp.size
 
     @contextlib.contextmanager
-    def open_workload(divisor: int) -> Iterator[Workload]:
+    def open_workload(divisor: int) -> Iterator[CheckWorkload]:
         seq_len = config.seq_len // divisor
         batch = model.local(_shorten(learner.read_first_microbatch(step), seq_len))
         model.set_seq_len(seq_len)

@@ -21,6 +21,7 @@ __all__: list[str] = []
 
 LOSS = "the loss"
 _COLUMNS = 16  # a distance is then known to about a fifth, and the scale of the signs is exact in any dtype
+_MIN_AVERAGED_TOKENS = 128  # one token of a trained model is off by up to ten times the limit of the loss
 _TINY = 1e-30
 
 
@@ -54,6 +55,11 @@ class Sketches:
         """Add losses or scores. One near zero has the rounding of its logits, so it counts as 1."""
         if values.numel():
             self.tokens[name] = Sketch(values.reshape(-1, 1), values.abs().clamp(min=1).reshape(-1))
+
+    def add_mean_loss(self, total: Tensor, num_tokens: int) -> None:
+        """Add the mean loss of some tokens. If they are few, their roundings average out less."""
+        self.add_scalars(LOSS, total / num_tokens)
+        self.tokens[LOSS].norms.mul_(math.sqrt(max(1, _MIN_AVERAGED_TOKENS / num_tokens)))
 
     def add_gradient(self, name: str, total: Tensor, count: int) -> None:
         """Add a parameter's gradient, given as the sum over ``count`` copies of a microbatch."""
