@@ -36,6 +36,7 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import compiled, compiled_lean, optional
+from tokenmill.native.arrays import copy_into
 from tokenmill.values import check_range
 
 __all__ = [
@@ -228,7 +229,8 @@ def signature(words: Hashes, n: int, multipliers: Hashes, offsets: Hashes) -> Ha
     """Smallest n-gram hash under each of the ``hash_functions``; ``words`` has at least n word hashes."""
     size = -(-len(multipliers) // _UNROLL) * _UNROLL
     factors, shifts = np.ones(size, np.uint64), np.zeros(size, np.uint64)
-    factors[: len(multipliers)], shifts[: len(offsets)] = multipliers, offsets
+    copy_into(factors, multipliers)
+    copy_into(shifts, offsets)
     minima = np.full(size, np.uint64(0xFFFFFFFFFFFFFFFF), np.uint64)
     total = len(words) - n + 1
     values = np.empty(min(total, _BLOCK), np.uint64)

@@ -19,6 +19,7 @@ from tokenmill.data.words.hashes import ONE, Bytes, Hashes, Integer, Ints, blank
 from tokenmill.data.words.rules import MAX_CHUNK_BYTES
 from tokenmill.data.words.table import normals_of
 from tokenmill.native import compiled, compiled_lean
+from tokenmill.native.arrays import copy_into
 
 __all__: list[str] = []
 
@@ -208,7 +209,7 @@ def normals_between(data: Bytes, begins: Places, folded: Ints, kinds: Bytes) -> 
         if not is_complete:
             return hashes[:0], firsts[:0], False
         firsts[index + 1] = firsts[index] + len(words)
-        hashes[firsts[index] : firsts[index + 1]] = words
+        copy_into(hashes[firsts[index] :], words)
     return hashes, firsts, True
 
 

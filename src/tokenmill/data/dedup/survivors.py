@@ -18,6 +18,7 @@ from tokenmill.data.dedup.components import Parents, answer, send
 from tokenmill.data.dedup.signatures import Ids, Rows
 from tokenmill.executors.gangs.world import TaskWorld
 from tokenmill.native import compiled, compiled_lean
+from tokenmill.native.arrays import copy_into
 
 __all__ = ["Clusters", "Marks", "SortKeyBlocks"]
 
@@ -145,7 +146,7 @@ def gather(
         state[cluster, 1] += 1
         earlier[cluster] = earlier[cluster] or marks[index]
         if _is_less(rows[index, 1:], best[cluster]):
-            best[cluster] = rows[index, 1:]
+            copy_into(best[cluster], rows[index, 1:])
             state[cluster, 0] = start + index
 
 
@@ -162,7 +163,7 @@ def merge(labels: Ids, rows: Rows, best: Rows, state: Ids, earlier: Marks) -> No
         earlier[cluster] = earlier[cluster] or row[5] != 0
         is_less = _is_less(row[:3], best[cluster])
         if is_less or (row[3] < state[cluster, 0] and not _is_less(best[cluster], row[:3])):
-            best[cluster] = row[:3]
+            copy_into(best[cluster], row[:3])
             state[cluster, 0] = row[3]
 
 

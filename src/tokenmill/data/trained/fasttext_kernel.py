@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from tokenmill.data.words.hashes import ONE
 from tokenmill.native import compiled, compiled_lean
+from tokenmill.native.arrays import copy_into
 
 __all__: list[str] = []
 
@@ -502,7 +503,7 @@ def feature_rows(text: Bytes, words: Dictionary, shape: Shape) -> Longs:
         needed = end + 1 + (len(chunk) + 2) * max(shape.max_letters, 1) + shape.max_chain
         if len(row_ids) < needed:
             larger = np.empty(2 * needed, np.int64)
-            larger[:end] = row_ids[:end]
+            copy_into(larger, row_ids[:end])
             row_ids = larger
         if value == _END_HASH:
             index = _find(words, chunk, value)

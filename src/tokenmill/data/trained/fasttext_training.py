@@ -19,6 +19,7 @@ from tokenmill.data.document import ByteSink
 from tokenmill.data.trained import fasttext_kernel as kernel
 from tokenmill.data.trained.fasttext_model import LABEL_PREFIX
 from tokenmill.native import compiled
+from tokenmill.native.arrays import copy_into
 
 __all__: list[str] = []
 
@@ -159,15 +160,17 @@ def train_epoch(
         mean /= np.float32(len(used))
         for label in range(len(outputs)):
             scores[label] = (outputs[label] * mean).sum()
-        scores[:] = np.exp(scores - scores.max())
+        copy_into(scores, np.exp(scores - scores.max()))
         scores /= scores.sum()
         loss -= np.log(scores[labels[example]] + 1e-10)
         for label in range(len(outputs)):
             target = 1.0 if label == labels[example] else 0.0
             step = np.float32(rates[example] * (target - scores[label]))
             gradient += step * outputs[label]
-            outputs[label] += step * mean
+            weights = outputs[label]  # a view, since assigning to a row compiles slowly; see copy_into
+            weights += step * mean
         gradient /= np.float32(len(used))
         for row in used:
-            rows[row] += gradient
+            weights = rows[row]
+            weights += gradient
     return loss / len(ends)

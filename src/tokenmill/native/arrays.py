@@ -1,0 +1,21 @@
+"""Operations on arrays for use in kernels, where Numba's own versions take seconds to compile."""
+
+from typing import Any
+
+from numpy.typing import NDArray
+
+from tokenmill.native import compiled_inline
+
+__all__: list[str] = []
+
+
+@compiled_inline
+def copy_into(target: NDArray[Any], source: NDArray[Any]) -> None:
+    """Copy a vector to the start of another one, which does not overlap it.
+
+    For ``target[:] = source`` Numba compiles its formatting of strings, only for the message about shapes.
+    """
+    if len(source) > len(target):
+        raise IndexError("the source of a copy is longer than its target")
+    for index in range(len(source)):
+        target[index] = source[index]
