@@ -80,7 +80,7 @@ class Place:
 
     def at(self, *keys: str | int) -> "Place":
         """Return the place of a value below this one."""
-        return dataclasses.replace(self, path=(*self.path, *map(str, keys)))
+        return Place(source=self.source, path=(*self.path, *map(str, keys)), origins=self.origins)
 
     def __str__(self) -> str:
         path = self.path

@@ -9,6 +9,7 @@ that are more private than the module beside them may hold keys, and stay where 
 
 import ast
 import contextlib
+import functools
 import glob
 import importlib.util
 import os
@@ -191,9 +192,7 @@ class UserModules:
         """Return the dotted names that a source may import, and the small files that it names."""
         if path not in self._needs:
             source = self._files[path].data
-            nodes = _parse(source)
-            texts = {one.value for one in nodes if isinstance(one, ast.Constant) and type(one.value) is str}
-            imports = [name for node in nodes for name in _imports(node, package)]
+            imports, texts = _names_in(source, package)
             data = _named_files(os.path.dirname(path), texts) if _READS_FILES.search(source) else []
             self._needs[path] = ([*imports, *_dotted_names(sorted(texts))], data)
         return self._needs[path]
@@ -273,6 +272,15 @@ def _files_along(place: str, top: str, parts: Sequence[str]) -> list[tuple[str, 
             return [*files, (f"{place}.py", package)]
         package = f"{package}.{part}"
     return files
+
+
+@functools.lru_cache(maxsize=256)  # a plan follows the same modules for every job
+def _names_in(source: bytes, package: str) -> tuple[tuple[str, ...], frozenset[str]]:
+    """Return the dotted names that a source imports, and its string literals."""
+    nodes = _parse(source)
+    texts = frozenset(one.value for one in nodes if isinstance(one, ast.Constant) and type(one.value) is str)
+    imports = [name for node in nodes for name in _imports(node, package)]
+    return tuple(imports), texts
 
 
 def _parse(source: bytes) -> list[ast.AST]:
