@@ -1,5 +1,6 @@
 """Fixtures for every package: real data, a fake SLURM on PATH, and the real one if a cluster runs."""
 
+import atexit
 import contextlib
 import copy
 import fcntl
@@ -24,8 +25,10 @@ from folder_times import FolderTimes
 from hypothesis.internal.conjecture import providers
 from own_home import enter_empty_home, remove_downloads
 from slow_parts import choose_part
+from worker_areas import AreaScheduling
 
 from tokenmill import storage, telemetry
+from tokenmill.executors.frozen import archives
 
 collect_ignore = ["support"]
 
@@ -48,6 +51,7 @@ hypothesis.settings.load_profile("steady")
 # Hypothesis would parse every imported module for constants, so its examples would depend on the other tests.
 pytest.MonkeyPatch().setattr(providers, "is_local_module_file", lambda path: False)
 gc.set_threshold(50_000)  # collecting tests creates millions of objects and no garbage
+atexit.register(gc.freeze)  # skips the collections at exit
 
 FAKE_PROGRAMS = Path(__file__).parent / "fake_slurm" / "bin"
 
@@ -161,6 +165,12 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
+    """Keep related files with one worker."""
+    return AreaScheduling(config, log) if config.getoption("dist") == "loadfile" else None
+
+
 def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
     """Name binary data after its argument: gzip and zip hold the time, and workers must agree on all ids."""
     return argname if isinstance(val, bytes) and val.startswith((b"\x1f\x8b", b"PK")) else None
@@ -242,6 +252,16 @@ def commands_built_once() -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(typer.main, "get_command_from_info", build_once)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def source_read_once() -> Iterator[None]:
+    """Every run on SLURM freezes all of tokenmill; tests that edit it start processes on a copy."""
+    read_once = functools.cache(archives.tokenmill_files)
+    with pytest.MonkeyPatch.context() as patch:
+        for module in ("snapshot", "updates"):
+            patch.setattr(f"tokenmill.executors.frozen.{module}.tokenmill_files", lambda: dict(read_once()))
         yield
 
 
