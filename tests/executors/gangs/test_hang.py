@@ -2,14 +2,18 @@
 
 import contextlib
 import ctypes
+import json
 import logging
+import sys
 import threading
 import time
+import types
 from pathlib import Path
 
 import pytest
 
 from tokenmill.errors import HangError
+from tokenmill.executors.gangs import hang
 from tokenmill.executors.gangs.hang import RankLocation, culprits, describe, watch_for_hang
 from tokenmill.executors.gangs.pace import MIN_SAMPLES, Pace, TimedActivity
 from tokenmill.executors.job import Job, Resources, Shard, Task
@@ -114,6 +118,37 @@ def test_the_watch_names_the_rank_that_does_not_answer(
     assert "rank 1 does not answer" in errors[0].got
     assert task.findings["hangs"] == [1]
     assert task.signs == MIN_SAMPLES + 1
+
+
+@pytest.mark.parametrize(
+    ("groups", "peer", "named"),
+    [
+        ([(4, 4), (9, 7)], STUCK, [1]),
+        ([(4, 4), (9, 7)], WAITS, []),
+        ([(4, 4), (9, 9)], WAITS, [0]),
+        ([], WAITS, []),
+    ],
+)
+def test_under_nccl_a_rank_with_an_unfinished_collective_waits_at_any_line(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    groups: list[tuple[int, int]],
+    peer: RankLocation,
+    named: list[int],
+) -> None:
+    status = {  # as getPgStatusJson in torch's FlightRecorderDetail.hpp
+        index: {"last_enqueued_collective": str(begun), "last_completed_collective": str(complete)}
+        for index, (begun, complete) in enumerate(groups)
+    }
+    c10d = types.SimpleNamespace(_dump_nccl_trace_json=lambda **_: json.dumps({"pg_status": status}).encode())
+    monkeypatch.setitem(sys.modules, "torch._C._distributed_c10d", c10d)
+    monkeypatch.setattr(hang, "holds_nccl", lambda: True)
+    task, ended = task_of(tmp_path, 0, hang_seconds=0.1), threading.Event()
+    task.signs = 1
+    task_of(tmp_path, 1).publish("stands-1", vars(peer))
+    with watch_for_hang(task, lambda error: ended.set(), tmp_path / "log"):
+        assert ended.wait(30)
+    assert task.findings["hangs"] == named
 
 
 def test_larger_work_gets_more_time(monkeypatch: pytest.MonkeyPatch) -> None:

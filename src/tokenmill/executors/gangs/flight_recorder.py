@@ -9,7 +9,9 @@ may never answer.
 
 import atexit
 import contextlib
+import json
 import os
+import sys
 from pathlib import Path
 
 from tokenmill import storage
@@ -58,6 +60,20 @@ def request_flight_record(task: Task) -> None:
         prefix = user_variable(_FILE) or variable(_FORMER_FILE)
         place = f"{prefix}{task.rank}" if prefix else variable(_FILE) or "torch's cache"
         task.log.info("NCCL's flight recorder writes to %s", place)
+
+
+def may_await_collective() -> bool:
+    """Return False only if the recorder shows that every collective that this rank has begun is complete."""
+    dump = getattr(sys.modules.get("torch._C._distributed_c10d"), "_dump_nccl_trace_json", None)
+    if dump is None:
+        return True
+    try:
+        # Without the collectives torch only copies counters, and does not query the GPU.
+        groups = json.loads(dump(includeCollectives=False))["pg_status"].values()
+        is_open = [each["last_enqueued_collective"] != each["last_completed_collective"] for each in groups]
+    except (AttributeError, KeyError, RuntimeError, TypeError, ValueError):  # the format is private to torch
+        return True
+    return any(is_open) or not is_open  # a recorder that is turned off lists no group
 
 
 def _pipe_of(task: Task) -> Path:

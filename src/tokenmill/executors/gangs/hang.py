@@ -5,7 +5,8 @@
 
 The gang hangs if a nonzero count stalls for too long, or an activity takes many times the median of its kind.
 The rank that detects it raises the alarm; every rank then publishes its current line. Ranks that wait in a
-collective are not the cause; the others are, above all one that does not answer.
+collective are not the cause; the others are, above all one that does not answer. Under NCCL a rank waits at
+any later line that needs its GPU, such as an ``item()``, so there the flight recorder says whether it waits.
 
 The watchdog is a thread, since the rank itself may be stuck. If native code holds the GIL, faulthandler's own
 thread writes the stacks. Time during which the process was suspended does not count.
@@ -18,14 +19,15 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import HangError, TokenmillError
-from tokenmill.executors.gangs.flight_recorder import request_flight_record
+from tokenmill.executors.gangs.ending import holds_nccl
+from tokenmill.executors.gangs.flight_recorder import may_await_collective, request_flight_record
 from tokenmill.executors.gangs.pace import TimedActivity
 from tokenmill.executors.job import Task
 from tokenmill.object_store.beneath import open_unless_link
@@ -213,7 +215,10 @@ class _Watchdog:
             task.log.error("%s; stacks of all threads:\n%s", alarm["reason"], file.read())
         if handled := _handled_error():
             task.log.error("this rank was handling an error:", exc_info=handled)
-        task.publish(f"stands-{task.rank}", vars(RankLocation.of_process()))
+        location = RankLocation.of_process()
+        if holds_nccl() and may_await_collective():
+            location = replace(location, waits=True)
+        task.publish(f"stands-{task.rank}", vars(location))
         if leads:
             locations = self.gather_locations()
             named = culprits(locations, task.world_size)
