@@ -37,6 +37,8 @@ __all__ = [
     "were_gpus_given",
 ]
 
+CORES_PER_GPU = 4
+"""With fewer, Python, autograd's thread and the polling threads of NCCL's communicators take turns."""
 GpuIds = tuple[str, ...]
 """Entries of ``CUDA_VISIBLE_DEVICES``: indices or UUIDs."""
 _COUNT = """

@@ -305,3 +305,21 @@ def test_ranks_on_two_nodes_of_an_allocation(text_folder: Path, tmp_path: Path) 
     assert outputs(run) == outputs(tmp_path / "reference")
     started = [json.loads(path.read_text()) for path in run.glob("jobs/upper-*/submissions/*/started.json")]
     assert [record["world_size"] for record in started] == [4]
+
+
+@pytest.mark.parametrize(
+    ("allocated", "num_ranks", "sized", "cores"),
+    [
+        ("8", 4, ("cpus",), 4),
+        ("2", 4, ("cpus",), 2),
+        ("", 4, ("cpus",), 1),
+        ("8", 5, ("cpus",), 1),
+        ("8", 4, (), 1),
+    ],
+)
+def test_ranks_with_gpus_take_the_cores_of_the_allocation(monkeypatch, allocated, num_ranks, sized, cores):
+    for name, value in {"JOB_ID": "1", "NTASKS": "4", "CPUS_PER_TASK": allocated}.items():
+        monkeypatch.setenv(f"SLURM_{name}", value)
+    job = Job(name="sft", entry="x.y", resources=Resources(gpus=1), sized=sized)
+    command = mpi_start.start_command(STARTERS["MPICH in an allocation"], job, num_ranks, [])
+    assert f"--cpus-per-task={cores}" in command

@@ -12,9 +12,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tokenmill.child_python import python_command, same_path_command
+from tokenmill.environment import variable
 from tokenmill.errors import MissingExtraError, SubmissionError
+from tokenmill.executors.backends.gpus import CORES_PER_GPU
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch
+from tokenmill.executors.worker import allocated_tasks
 from tokenmill.installer import extra_hint
 
 __all__ = ["MpiLauncher"]
@@ -43,14 +46,22 @@ class MpiLauncher:
 def start_command(starter: MpiLauncher, job: Job, num_ranks: int, words: Sequence[str]) -> list[str]:
     """Command that starts a world in which every rank runs the command ``words``."""
     if starter.pmi:
+        cores = _choose_cores(job, num_ranks)
         # steps overlap as processes of one machine do: a job must not wait for the steps of another
-        flags = [f"--mpi={starter.pmi}", f"--ntasks={num_ranks}", f"--cpus-per-task={job.resources.cpus}"]
+        flags = [f"--mpi={starter.pmi}", f"--ntasks={num_ranks}", f"--cpus-per-task={cores}"]
         flags += ["--overlap", "--kill-on-bad-exit=1", "--export=ALL", "--input=0"]
     else:
         flags = ["-n", str(num_ranks)]
         if starter.library == "Open MPI":  # it would refuse more ranks than cores, and pin each to one core
             flags = ["--oversubscribe", "--bind-to", "none", *flags]
     return [starter.program, *flags, *words]
+
+
+def _choose_cores(job: Job, num_ranks: int) -> int:
+    """Return the cores to which srun binds a rank; it refuses a step with more than the allocation has."""
+    if "cpus" not in job.sized or num_ranks > allocated_tasks():
+        return job.resources.cpus
+    return min(CORES_PER_GPU * job.resources.gpus, int(variable("SLURM_CPUS_PER_TASK") or 1))
 
 
 def rank_command(launch: Launch, starter: MpiLauncher) -> list[str]:

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from tokenmill.errors import SubmissionError
+from tokenmill.executors.backends.gpus import CORES_PER_GPU
 from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts
 from tokenmill.executors.backends.slurm.packing.nodes import count_nodes, node_size, without_reserved
 from tokenmill.executors.backends.slurm.policy.checks import LimitProblem, can_ever_start, describe_limit
@@ -17,9 +18,6 @@ from tokenmill.executors.sites.billing import GPU, parse_tres
 from tokenmill.executors.sites.site import Site
 
 __all__: list[str] = []
-
-CORES_PER_GPU = 4
-"""Python, autograd's thread, and NCCL's threads that poll for each communicator would else take turns."""
 
 
 def choose_cores(job: Job, site: Site, cluster: ClusterFacts) -> int:
