@@ -29,11 +29,10 @@ from tokenmill.errors import GangError, TokenmillError, VersionError
 from tokenmill.executors import secrets
 from tokenmill.executors.array import PoolLink, work_array
 from tokenmill.executors.attempt import TaskPosition
-from tokenmill.executors.evidence.last_failure import describe_last_failure
 from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.packages import check_packages
 from tokenmill.executors.frozen.versions import check_code, code_digest, read_driver_version
-from tokenmill.executors.gangs.ending import holds_nccl, leave_nccl
+from tokenmill.executors.gangs.ending import holds_nccl, leave_nccl, report_exit
 from tokenmill.executors.gangs.gang import work_gang
 from tokenmill.executors.job import Shard
 from tokenmill.executors.launch import PREEMPTIBLE_MARK, is_queued
@@ -270,8 +269,8 @@ def _work_with_peers(folder: JobFolder, place: TaskPosition, stop: Stop) -> int:
             leave_nccl(EXIT_FAILED, is_orderly=False)
         raise
     if outcome != "done" and holds_nccl():
-        if outcome == "error":  # under torchrun the driver ends too, and cannot report it
-            _log.error("job %s: %s", folder.job.name, describe_last_failure(folder.url) or "see its logs")
+        if outcome == "error":
+            report_exit(folder.job.name, folder.url)
         leave_nccl(_GANG_CODES[outcome], is_orderly=outcome != "error")
     return _GANG_CODES[outcome]
 

@@ -10,7 +10,7 @@ from tokenmill.errors import JobError
 from tokenmill.executors.backends.processes import ProcessesExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.evidence import last_failure
-from tokenmill.executors.gangs.ending import errors_recorded_by, record_error
+from tokenmill.executors.gangs.ending import errors_recorded_by, record_error, report_exit
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Resources, TaskStopped
 from tokenmill.executors.run_state import folders_of, job_status
@@ -67,6 +67,15 @@ def test_status_shows_the_first_cause_of_the_last_failure_for_a_while(tmp_path, 
     assert job_status(folder).message == "attempt b failed on rank 1"
     monkeypatch.setattr(last_failure, "_SHOWN_SECONDS", -1)
     assert job_status(folder).message == ""
+
+
+@pytest.mark.parametrize("restarts", ["", "0", "3"])
+def test_a_rank_says_that_torchrun_will_not_retry(tmp_path, monkeypatch, caplog, restarts):
+    monkeypatch.setenv("TORCHELASTIC_MAX_RESTARTS", restarts)
+    last_failure.note_failure(str(tmp_path), "a", "on rank 1")
+    report_exit("train", str(tmp_path))
+    assert "job train: attempt a failed on rank 1" in caplog.text
+    assert ("--max-restarts" in caplog.text) == (restarts == "0")
 
 
 def test_a_stop_is_no_error():

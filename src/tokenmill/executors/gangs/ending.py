@@ -16,6 +16,8 @@ import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 
+from tokenmill.environment import variable
+from tokenmill.executors.evidence.last_failure import describe_last_failure
 from tokenmill.executors.job import TaskStopped
 
 __all__: list[str] = []
@@ -91,6 +93,13 @@ def exit_after(seconds: float, code: int, what: str) -> Iterator[None]:
         yield
     finally:
         timer.cancel()
+
+
+def report_exit(job: str, job_url: str) -> None:
+    """Log why this rank exits: under torchrun the driver ends with it, and can neither report nor retry."""
+    _log.error("job %s: %s", job, describe_last_failure(job_url) or "an attempt has failed; see its logs")
+    if variable("TORCHELASTIC_MAX_RESTARTS") == "0":
+        _log.error("repeat the command to continue; with --max-restarts 3, torchrun retries by itself")
 
 
 def leave_nccl(code: int, *, is_orderly: bool) -> None:

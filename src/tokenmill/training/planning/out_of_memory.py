@@ -113,7 +113,8 @@ def _lower_budget(task: Task, choice: MemoryChoice, cause: BaseException) -> Tok
             where=f"job {task.job.name}",
             expected=expected,
             got=str(cause),
-            fix=f"none is needed: the next attempt takes options for {next_peak / 2**30:.1f} GiB",
+            fix=f"the next attempt takes options for {next_peak / 2**30:.1f} GiB; "
+            "resume the run if it has ended",
         )
     return JobError(
         "the GPU ran out of memory, and no automatic option can take less",
