@@ -223,7 +223,7 @@ def test_an_error_is_recorded_before_the_wait_for_a_checkpoint(tmp_path: Path, i
     error = ValueError("the cause")
     with (
         mock.patch.object(Checkpointer, "check", side_effect=error),
-        mock.patch.object(Checkpointer, "close", lambda _: events.append("closed")),
+        mock.patch.object(Checkpointer, "close", side_effect=lambda: events.append("closed")),
         errors_recorded_by(events.append),
         pytest.raises(ValueError, match="the cause"),
     ):

@@ -41,7 +41,7 @@ def _alias(tensor: Tensor) -> Tensor:
     """Return a tensor on the same memory, whose changes autograd does not see."""
     assert tensor.is_contiguous(), "NCCL takes contiguous tensors only"
     empty = torch.empty(0, dtype=tensor.dtype, device="cpu")
-    return empty.set_(tensor.untyped_storage(), tensor.storage_offset(), tensor.shape)
+    return empty.set_(tensor.untyped_storage(), tensor.storage_offset(), tensor.shape, tensor.stride())
 
 
 def _has_memory(tensor: Tensor) -> bool:

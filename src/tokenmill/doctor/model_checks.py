@@ -61,7 +61,8 @@ class _CountingStream:
 def _steps(config: TrainerConfig, world: World, dtype: Any) -> Iterator[StepResult]:
     """Train as the trainer does, without checkpoints."""
     assert config.model is not None
-    gc.collect()  # hooks tie the previous model into cycles
+    if world.device.type == "cuda":  # the models for CPUs are too small to matter
+        gc.collect()  # hooks tie the previous model into cycles
     stream = _CountingStream(config.seq_len, config.model.vocab_size)
     with contextlib.closing(Loader({"tokens": stream}, weights=config.mixture, seed=0)) as loader:
         learner = build_learner(replace(config, dtype=dtype), config.model, world, loader)

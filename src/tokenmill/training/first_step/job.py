@@ -53,11 +53,11 @@ class JobCheck:
         self._fits = functools.cache(fits)
         self._num_passes = 0
         gpus = sorted(gather_objects(device_model(everyone.device), everyone))
-        local = None
+        local: tuple[str, dict[str, dict[str, Any]]] = "", {}
         if everyone.rank == 0:  # nodes see a new file at different times
             url = verdicts_url(task.progress_url, everyone.device, [gpus, setup])
             local = url, {subject: asdict(each) for subject, each in read_verdicts(url).items()}
-        self._url, stored = gather_objects(local, everyone)[0] or ("", {})
+        self._url, stored = gather_objects(local, everyone)[0]
         self._verdicts: dict[str, CheckVerdict] = {}
         for subject, fields in stored.items():
             self._apply(subject, CheckVerdict(**fields), "as found earlier, ")
