@@ -8,6 +8,7 @@ import functools
 import gc
 import multiprocessing
 import multiprocessing.connection
+import pickle
 import traceback
 import warnings
 from collections.abc import Callable
@@ -68,7 +69,7 @@ class Ranks:
         seconds = seconds or SECONDS
         size = len(self._pipes)
         for pipe in self._pipes:
-            pipe.send((program, arguments))
+            _send(pipe, (program, arguments))
         results = []
         for rank, pipe in enumerate(self._pipes):
             if not pipe.poll(seconds):
@@ -90,6 +91,11 @@ class Ranks:
         self._pipes, self._processes = [], []
 
 
+def _send(pipe: "multiprocessing.connection.Connection[Any, Any]", value: object) -> None:
+    """Send a copy; ``pipe.send`` would share each tensor's memory, over a new connection each."""
+    pipe.send_bytes(pickle.dumps(value))
+
+
 def _serve(rank: int, pipe: "multiprocessing.connection.Connection[Any, Any]") -> None:
     torch.set_num_threads(1)
     gc.freeze()  # else every full collection walks through all of torch
@@ -104,10 +110,10 @@ def _serve(rank: int, pipe: "multiprocessing.connection.Connection[Any, Any]") -
         except EOFError:
             return
         try:
-            pipe.send(program(rank, *arguments))
+            _send(pipe, program(rank, *arguments))
         except Exception as error:
             error.add_note(traceback.format_exc())
-            pipe.send(error)
+            _send(pipe, error)
 
 
 def _connected(
