@@ -12,8 +12,7 @@ from typing import Any
 
 from tokenmill.data.extraction.agreement import consensus_extractor
 from tokenmill.data.extraction.article import article, marked_article
-from tokenmill.data.extraction.fast.scan import NEWEST_VERSION
-from tokenmill.data.extraction.fast.text import main_text
+from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.prepare import prepare_html, restore_text
 from tokenmill.data.extraction.tables import without_layout
 from tokenmill.data.text.caching import MAX_CACHED_CHARACTERS
@@ -135,6 +134,8 @@ class Selection:
 
 def fast(options: frozenset[str], version: int = NEWEST_VERSION) -> Extractor:
     """Our learned extractor."""
+    from tokenmill.data.extraction.fast.text import main_text  # deferred: other extractors need no numpy
+
     return partial(main_text, tables="tables" in options, version=version)
 
 

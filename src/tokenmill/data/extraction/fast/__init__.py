@@ -13,3 +13,6 @@ WSDM.
 """
 
 __all__: list[str] = []
+
+NEWEST_VERSION = 2
+"""Version 1 takes no notice of hidden text, exponents, inline code, and most sources of formulas."""

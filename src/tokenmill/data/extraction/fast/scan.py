@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.fast import names as kinds
 from tokenmill.data.extraction.fast.formulas import write_formulas
 from tokenmill.data.extraction.fast.inline import CODE_MARK, FOOTNOTE_MARK, SUBSCRIPT_MARK, SUPERSCRIPT_MARK
@@ -68,8 +69,6 @@ from tokenmill.native import compiled_inline, compiled_lean
 
 __all__ = ["BLOCK_TYPE", "ELEMENT_TYPE", "NEWEST_VERSION", "Records", "ScannedPage", "scan"]
 
-NEWEST_VERSION = 2
-"""Version 1 takes no notice of hidden text, exponents, inline code, and most sources of formulas."""
 MAX_DEPTH = 256
 """Deeper elements become siblings, as in browsers."""
 _P, _A, _LI, _TR, _TABLE, _PRE_TAG, _BR = map(tag_number, ["p", "a", "li", "tr", "table", "pre", "br"])
