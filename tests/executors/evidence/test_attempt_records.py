@@ -135,3 +135,11 @@ def test_launches_without_a_record_need_no_clock_either(folder, num_old):
     assert fail_thrice(folder, places, [10, 20, 20], [3600.0, 1.0, 2.0], num_old) == [False, False, True]
     for records in itertools.permutations(folder.attempts()):
         assert quarantine_reason(records, folder.job.resources) == "ValueError: bad"
+
+
+def test_notes_are_in_the_message_and_not_in_the_summary():
+    error = RuntimeError("illegal access")
+    error.add_note("try plain mode, secret")
+    failure = AttemptFailure.from_error(error, lambda text: text.replace("secret", "***"))
+    assert failure.message == "RuntimeError: illegal access\ntry plain mode, ***"
+    assert failure.error_summary == "RuntimeError: illegal access"

@@ -41,7 +41,7 @@ class AttemptFailure:
         brief = redact(f"{name}: {TokenmillError(own.what, expected=own.expected, got=own.got)}")
         one_line = "; ".join(filter(None, map(str.strip, brief.splitlines())))
         return cls(
-            message=redact(f"{name}: {error}"),
+            message=redact("\n".join([f"{name}: {error}", *getattr(error, "__notes__", ())])),
             error_type=name,
             error_summary=one_line[:MAX_SUMMARY_CHARACTERS],
             is_peer_loss=type(error) in (GangError, StartError),
