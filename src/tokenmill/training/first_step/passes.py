@@ -26,6 +26,7 @@ __all__: list[str] = []
 
 _FILL_DEVIATION = 0.01  # about that of initial weights
 _NOISE_UNITS = 0.5  # the largest error of one rounding
+_SKIP_SHARE = 1 / 16  # in a new model, Mamba-2's scan can be a hundredth of its skip connection
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,11 +60,16 @@ def batch_workload(
 def comparable_passes(work: CheckWorkload) -> Iterator[None]:
     """Prepare a model for ``run_pass``, and restore its weights and buffers afterwards. A collective.
 
-    Matrices of zeros, such as LoRA's B, get random values, since no gradient would pass them.
+    Matrices of zeros, such as LoRA's B, get random values, since no gradient would pass them. Mamba-2's
+    skip connections shrink, since their rounding would hide an error of the scan.
     """
     model = work.model
     model.finish_update()
     buffers = [(buffer, buffer.clone()) for chunk in model.chunks for buffer in chunk.buffers()]
+    skips = [each.held(name)[0] for each in model.buckets for name in each.rows if name.endswith(".mamba.d")]
+    for skip in skips:
+        buffers.append((skip, skip.clone()))
+        skip.mul_(_SKIP_SHARE)
     zeros = find_zero_matrices(model) if work.learns else {}
     for name, (box, place) in zeros.items():
         fill_normal(box, place.shape, place.offset, deviation=_FILL_DEVIATION, key=zlib.crc32(name.encode()))
