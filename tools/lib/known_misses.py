@@ -61,6 +61,12 @@ KNOWN_MISSES = (
         at_most=2.6,
         reason="the aim holds on the faster of two measured machines",
     ),
+    KnownMiss(
+        report="kernel_faults",
+        row="fault/pretraining/fp8._quantize_kernel/backward/.*: not noticed",
+        at_least=0.5,
+        reason="a quarter is one step of E5M2, the format of gradients",
+    ),
 )
 
 

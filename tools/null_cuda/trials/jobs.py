@@ -140,7 +140,7 @@ def _serve(run: Run, task: Task, options: dict[str, Any]) -> list[float]:
     with connect(task, Mesh(tp=run.num_ranks), device, timeout_seconds=_TIMEOUT_SECONDS) as world:
         engine = checkpoint_engine(checkpoint.open_pieces(task.inputs("checkpoint")), config, world, where="")
         with Batcher(engine) as batcher:
-            prompts = (5, 6, 7, 8, 9), (20, 10)
+            prompts = tuple(range(5, 17)), (20, 10)  # paged attention would take a short prompt too
             texts = [batcher.add(TextRequest(name="", ids=x, max_new_tokens=3, num_top=0)) for x in prompts]
             while not all(text.finish_reason for text in texts):
                 batcher.step()

@@ -14,6 +14,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
+from lib.known_misses import mark_known_miss
 from lib.program import ROOT, Row, exit_on_sigterm, format_row, new_row, report, work_folder
 from null_cuda import worker
 from null_cuda.trials.catalogue import JOBS, SETUPS, TARGETS, Target, find_kernels
@@ -27,6 +28,7 @@ __all__ = ["main"]
 Trial = Callable[[str], Row]
 """Takes the name of its row."""
 
+_REPORT = "kernel_faults"
 _FAULT_SIZES = {"float32": 0.01, "bfloat16": 0.25}
 _MAX_DISTANCES = {"float32": 1e-5, "bfloat16": 2e-2}
 """From plain mode's result; tools/null_gpu allows as much between sound kernels and the CPU."""
@@ -92,6 +94,8 @@ def _try_fault(job: str, target: Target, extent: str, name: str) -> Row:
     assert launch in sound.launched, f"the job launches only {sorted(sound.launched)}"
     size = _FAULT_SIZES[run.dtype]
     outcomes = _execute(replace(run, fault=Fault(target, extent, size)))
+    if (verdict := outcomes[0].verdicts[0]).outcome == "passed":
+        return new_row(f"{name}: not noticed", verdict.excess or 0, "of the limit", 2, ok=False)
     for outcome in outcomes:
         assert _named(outcome) == [target.path], [each.describe() for each in outcome.verdicts]
         assert launch not in outcome.launched, "the kernel is still launched"
@@ -171,7 +175,7 @@ def _list_trials(num_seeds: int) -> Iterator[tuple[str, Trial]]:
 
 def _run_trial(name: str, trial: Trial) -> Row:
     try:
-        row = trial(name)
+        row = mark_known_miss(_REPORT, trial(name))
     except Exception as error:  # whatever a job raises fails this trial alone
         if error.__cause__ or not isinstance(error, AssertionError):
             traceback.print_exc()
@@ -193,7 +197,7 @@ def main(pattern: str, num_seeds: int) -> int:
     gc.freeze()
     gc.set_threshold(50_000)
     try:
-        return report("kernel_faults", [_run_trial(name, trial) for name, trial in chosen.items()])
+        return report(_REPORT, [_run_trial(name, trial) for name, trial in chosen.items()])
     finally:
         _end_ranks()
 
