@@ -61,7 +61,7 @@ class Run:
 
 @dataclass(kw_only=True)
 class Outcome:
-    """What a rank has computed and reported."""
+    """The results and reports of a rank."""
 
     result: list[float] = field(default_factory=list)
     """Loss and gradient norm of each step, or generated tokens with their log-probabilities."""
