@@ -97,13 +97,13 @@ def _untrained(world: World) -> Engine:
     return Engine.from_checkpoint(source, EngineConfig(dtype="float64", seq_len=32), world)
 
 
-def check_with_error(world: World, folder: str) -> Any:
-    """Return the error of an attempt whose paged attention kernel raises one, or the result of its check."""
+def check_with_error(world: World, folder: str, version: str = "triton") -> Any:
+    """Return the error of an attempt whose paged attention raises one, or the result of its check."""
     engine = _untrained(world)
     engine.first_step.task = new_task(folder)
     kernel = mock.Mock(side_effect=RuntimeError("no such kernel"))
     broken = mock.patch.multiple(
-        "tokenmill.kernels.paged_flash", use_triton=mock.Mock(), paged_attention_triton=kernel
+        "tokenmill.kernels.paged_flash", use_triton=mock.Mock(), **{f"paged_attention_{version}": kernel}
     )
     with checking_on_cpu(), broken:
         try:

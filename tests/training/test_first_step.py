@@ -15,7 +15,11 @@ from nccl_programs import under_nccl
 from training_programs import MODEL, changed, one_world
 from training_runs import files, metrics, one
 
+from tokenmill.kernels import swiglu
 from tokenmill.kernels.checking import verdicts
+from tokenmill.kernels.checking.failed_passes import (
+    spare_next_attempt,
+)
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, is_on, off_now, turned_off
 from tokenmill.kernels.checking.search import find_faulty
 from tokenmill.kernels.checking.verdicts import forcing_checks, read_verdicts, verdicts_url
@@ -280,3 +284,41 @@ def test_a_verdict_holds_only_for_its_gpu_software_layout_and_options(monkeypatc
     monkeypatch.setattr(torch, "__version__", "9.0")
     assert urls[0] == urls[1]
     assert len({*urls, url()}) == 5
+
+
+@pytest.mark.parametrize(
+    ("message", "outcomes"),
+    [
+        ("out of resource: shared memory", {"swiglu": "faulty"}),
+        ("Triton Error [CUDA]: out of memory", {"training": "unchecked"}),
+        ("Triton Error [CUDA]: an illegal memory access was encountered", {}),
+    ],
+)
+def test_a_kernel_is_blamed_only_for_errors_of_its_own(message, outcomes, tmp_path):
+    with (
+        mock.patch.object(swiglu, "use_triton", side_effect=RuntimeError(message)),
+        pytest.raises(RuntimeError) as caught,
+    ):
+        swiglu.swiglu(torch.ones(1), torch.ones(1))
+    spare_next_attempt(str(tmp_path), "training", caught.value, rank=1, num_passes=2)
+    assert {subject: each.outcome for subject, each in read_verdicts(str(tmp_path)).items()} == outcomes
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch.compile reads it from its inputs
+def test_a_shortened_check_leaves_a_compiled_job_its_static_shapes(tmp_path, inputs, monkeypatch):
+    is_dynamic = []
+
+    def backend(graph, examples):
+        is_dynamic.append(any(isinstance(each, torch.SymInt) for each in examples))
+        return graph.forward
+
+    def compile_mlp(_, model):
+        model.layers["0"].mlp.compile(backend=backend)
+
+    torch.compiler.reset()
+    monkeypatch.setattr("tokenmill.training.parallel_model.ParallelModel._compile", compile_mlp)
+    monkeypatch.setattr(pretraining, "_predict_fit", lambda *_: lambda divisor, _: divisor > 1)
+    with forcing_checks():
+        one(tmp_path, inputs, replace(CONFIG, parallel=ParallelConfig(compile=True)))
+    assert is_dynamic[:2] == [False, False]

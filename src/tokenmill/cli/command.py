@@ -140,7 +140,7 @@ def _exit_on_error(debug: bool) -> Iterator[None]:
             message = str(error)
         else:
             message = f"{type(error).__name__}: {error}\n  fix: this is unexpected; --debug shows where it is"
-        print(f"error: {message}", file=sys.stderr)
+        print(f"error: {message}", *getattr(error, "__notes__", ()), sep="\n  note: ", file=sys.stderr)
         raise typer.Exit(1) from None
 
 

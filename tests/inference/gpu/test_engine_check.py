@@ -1,22 +1,26 @@
 """An engine's comparison with plain mode, with the decoder of GPUs on CPU tensors."""
 
+import itertools
 import json
 from dataclasses import replace
 from unittest import mock
 
 import pytest
 import torch
+import typer
 from decoded_models import MODELS, engine_of, generated
 from lib.ranks import pool, succeeded
 from lib.tasks import new_task
 from stage_programs import check_by_gang, check_with_error, checking_on_cpu, wrong_paged_attention
 
+from tokenmill.cli.command import show_errors
 from tokenmill.inference import packed_rows
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.gpu import first_step
 from tokenmill.inference.gpu.probe import adding_noise, run_probe
 from tokenmill.inference.requests import ScoreRequest
+from tokenmill.kernels import rope
 from tokenmill.kernels.checking.fast_paths import is_on, job_scope, off_now
 from tokenmill.parallel.mesh import Mesh
 
@@ -83,12 +87,15 @@ def test_a_restart_takes_the_stored_verdict_unless_the_dtype_differs(tmp_path):
     assert start(dtype="float32") == (set(), True)
 
 
-def test_no_kernel_is_blamed_for_a_diverged_model_or_a_full_gpu():
+@pytest.mark.parametrize(
+    "error", [torch.OutOfMemoryError, RuntimeError("Triton Error [CUDA]: out of memory")]
+)
+def test_no_kernel_is_blamed_for_a_diverged_model_or_a_full_gpu(error):
     diverged = engine_of({})
     diverged.model.norm.weight.fill_(torch.nan)
     diverged.check_first_step()
     crowded = engine_of({})
-    with wrong_paged_attention(mock.Mock(side_effect=torch.OutOfMemoryError)):
+    with wrong_paged_attention(mock.Mock(side_effect=error)):
         crowded.check_first_step()
     assert diverged.first_step.verdict.outcome == crowded.first_step.verdict.outcome == "unchecked"
     assert not off_now()
@@ -117,3 +124,74 @@ def test_a_kernel_that_raises_in_a_divided_model_costs_one_attempt(tmp_path):
     attempt = [check_with_error, str(tmp_path / "jobs" / "answer")]
     assert succeeded(pool(2).run(*attempt, mesh=Mesh(tp=2))) == ["no such kernel"] * 2
     assert succeeded(pool(2).run(*attempt, mesh=Mesh(tp=2))) == [({"paged_attention"}, "passed")] * 2
+
+
+@pytest.mark.slow
+def test_an_error_of_plain_mode_in_a_divided_model_blames_no_kernel_and_costs_one_attempt(tmp_path):
+    attempt = [check_with_error, str(tmp_path / "jobs" / "answer"), "reference"]
+    assert succeeded(pool(2).run(*attempt, mesh=Mesh(tp=2))) == ["no such kernel"] * 2
+    assert succeeded(pool(2).run(*attempt, mesh=Mesh(tp=2))) == [(set(), "unchecked")] * 2
+
+
+def test_a_bad_gpu_leaves_no_verdict_for_the_other_tasks(tmp_path):
+    engine = engine_of({})
+    engine.first_step.task = new_task(tmp_path / "jobs" / "answer")
+    fault = mock.Mock(side_effect=RuntimeError("CUDA error: uncorrectable ECC error encountered"))
+    with wrong_paged_attention(fault), pytest.raises(RuntimeError, match="ECC"):
+        engine.check_first_step()
+    assert not list(tmp_path.rglob("first_step_check"))
+
+
+def test_a_command_that_the_check_ends_names_the_option(capsys):
+    fault = mock.Mock(side_effect=RuntimeError("CUDA error: an illegal memory access was encountered"))
+    with wrong_paged_attention(fault), pytest.raises(typer.Exit), show_errors(debug=False):
+        engine_of({}).check_first_step()
+    assert "use --plain" in capsys.readouterr().err
+
+
+def test_large_biases_of_keys_raise_no_alarm(monkeypatch):
+    engine = engine_of({"qkv_bias": True}, dtype="bfloat16")
+    random = torch.Generator().manual_seed(0)
+    for name, weight in engine.model.named_parameters():
+        if name.endswith(("query.bias", "key.bias")):
+            weight.normal_(0, 30, generator=random)
+        elif "norm" in name:
+            weight.fill_(1)
+        else:
+            weight.normal_(0, 0.02, generator=random)
+    rotate = rope.apply_rope_reference
+
+    def round_once(*inputs):
+        return rotate(*(each.float() if is_on("rope") else each for each in inputs)).bfloat16()
+
+    monkeypatch.setattr(rope, "apply_rope_reference", round_once)
+    group = engine.model.layout.model
+    assert first_step.compare_with_plain(engine, group).outcome == "passed"
+    monkeypatch.setattr("tokenmill.inference.gpu.probe.replace", lambda call, rope: call)  # no noise in RoPE
+    assert first_step.compare_with_plain(engine, group).off == ("rope",)
+
+
+@pytest.mark.parametrize(
+    ("noise", "of_one", "of_all", "outcome"),
+    [
+        ([0.2], 0.3, 0, "passed"),
+        ([0.05, 0.2], 0.3, 0, "passed"),
+        ([0.2], 0.1, 0.1, "faulty"),
+        ([0.6], 0.7, 0, "unchecked"),
+    ],
+)
+def test_a_token_that_amplifies_rounding_neither_raises_an_alarm_nor_hides_a_fault(
+    noise, of_one, of_all, outcome
+):
+    engine = engine_of({}, dtype="bfloat16")
+    draws = itertools.cycle(noise)
+
+    def probe(_):
+        if engine.model.layers["0"]._forward_pre_hooks:
+            return {"prefill": 1 + torch.tensor([[next(draws)], [0], [0]])}
+        return {"prefill": 1 + is_on("rope") * torch.tensor([[of_one], [of_all], [of_all]])}
+
+    with mock.patch.object(first_step, "run_probe", probe):
+        engine.check_first_step()
+    assert engine.first_step.verdict.outcome == outcome
+    assert off_now() == ({"rope"} if outcome == "faulty" else set())

@@ -4,9 +4,10 @@ Shapes: R scored tokens, V vocab_size.
 """
 
 import contextlib
+import functools
 import logging
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -15,8 +16,20 @@ from torch import Tensor
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.job import Task
 from tokenmill.inference.gpu.probe import MIN_LENGTH, ScoringEngine, adding_noise, probe_length, run_probe
-from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, recording_use, turned_off
-from tokenmill.kernels.checking.search import find_faulty, find_suspect
+from tokenmill.kernels.checking.failed_passes import (
+    describe_error,
+    find_memory_error,
+    is_sticky,
+    spare_next_attempt,
+)
+from tokenmill.kernels.checking.fast_paths import (
+    FAST_PATHS,
+    FastPath,
+    in_plain_mode,
+    recording_use,
+    turned_off,
+)
+from tokenmill.kernels.checking.search import find_faulty
 from tokenmill.kernels.checking.tolerance import rounding_unit, tolerance
 from tokenmill.kernels.checking.verdicts import (
     CheckVerdict,
@@ -35,8 +48,13 @@ __all__: list[str] = []
 _log = logging.getLogger("tokenmill.inference")
 _SUBJECT = "engine"
 _NOISE_FACTOR = 2
-"""Two draws of rounding errors differ in their worst token by less than this factor."""
-_MAX_TOLERANCE = 0.5
+"""A deviation counts as rounding up to this multiple of what noise of a rounding's size does."""
+_MAX_NOISE_PASSES = 3  # the worst token of one draw can be small by chance
+_MAX_PASSING = 0.5
+"""A larger deviation is no agreement, even if rounding explains it."""
+
+_OnError = Callable[[Exception, int], None]
+"""Gets an error that ends the comparison and the number of its pass, under the switches of that pass."""
 
 
 class EngineCheck:
@@ -74,28 +92,15 @@ class EngineCheck:
         url, verdicts = gather_objects((url, read_verdicts(url) if url else {}), group)[0]
         if _SUBJECT in verdicts:
             return verdicts
-        with turned_off(name for each in verdicts.values() for name in each.off), self._watching(url):
-            verdict = compare_with_plain(engine, group)
+        task = self.task
+        with (
+            turned_off(name for each in verdicts.values() for name in each.off),
+            reporting_compilations(lambda: task.tell("first-step check") if task else None),
+        ):
+            verdict = compare_with_plain(engine, group, functools.partial(_advise, url, group.rank))
         if url and group.rank == 0 and verdict.outcome != "unchecked":  # the next checkpoint may be sound
             write_verdict(url, _SUBJECT, verdict)
         return verdicts | {_SUBJECT: verdict}
-
-    @contextlib.contextmanager
-    def _watching(self, url: str) -> Iterator[None]:
-        """Count compilations as progress, and spare the next attempt a fast path that raises an error."""
-        task = self.task
-        try:
-            with reporting_compilations(lambda: task.tell("first-step check") if task else None):
-                yield
-        except TokenmillError:
-            raise
-        except Exception as error:
-            suspect = None if _is_out_of_memory(error) else find_suspect(error)
-            if url and suspect:
-                verdict = CheckVerdict(outcome="faulty", off=(suspect,), detail=_describe_error(error))
-                write_verdict(url, suspect, verdict)
-            error.add_note("This was in the first-step check; to rule out all fast paths, use plain mode.")
-            raise
 
     def _report(self, verdict: CheckVerdict) -> None:
         text = f"the engine's {verdict.describe()}"
@@ -106,6 +111,20 @@ class EngineCheck:
         else:
             key = "/".join([_SUBJECT, *verdict.off])
             self.task.alert("first_step_check", text, key=key, outcome=verdict.outcome, off=verdict.off)
+
+
+def _advise(url: str, rank: int, error: Exception, num_passes: int) -> None:
+    """Tell the user, and a job's next attempt, how to get past an error."""
+    is_out_of_memory = find_memory_error(error) is not None
+    if isinstance(error, TokenmillError) and not is_out_of_memory:
+        return
+    if url:
+        spare_next_attempt(url, _SUBJECT, error, rank=rank, num_passes=num_passes)
+    if in_plain_mode() or is_out_of_memory:
+        advice = f"to leave it out, use {'check_first_step: false' if url else '--no-check-first-step'}"
+    else:
+        advice = f"to rule out all fast paths, use {'plain: true' if url else '--plain'}"
+    error.add_note(f"This was in the first-step check; {advice}")
 
 
 def _describe_setup(engine: ScoringEngine, group: Group) -> dict[str, Any]:
@@ -120,38 +139,44 @@ def _describe_setup(engine: ScoringEngine, group: Group) -> dict[str, Any]:
     }
 
 
-def compare_with_plain(engine: ScoringEngine, group: Group) -> CheckVerdict:
+def compare_with_plain(engine: ScoringEngine, group: Group, on_error: _OnError | None = None) -> CheckVerdict:
     """Return the same verdict on all ranks of a group. Nothing is stored or turned off.
 
     Raises:
-        GangError: a rank is lost. The error of a kernel is raised only if ranks divide the model.
+        GangError: a rank is lost. The error of a kernel is raised only if ranks divide the model,
+            or if it has ended CUDA's context.
     """
     if probe_length(engine) < MIN_LENGTH:
         return CheckVerdict(outcome="unchecked", detail=f"the model has fewer than {MIN_LENGTH} positions")
     device = engine.stage.device
     with torch.cuda.device(device) if device.type == "cuda" else contextlib.nullcontext():
-        return _Comparison(engine, group).judge()
+        return _Comparison(engine, group, on_error).judge()
 
 
 class _Deviation(NamedTuple):
     """The result of one run of the probe."""
 
-    size: float
-    """That of the worst token; infinite for an error, or for logits that are not finite."""
+    worst: float
+    """That of the worst token, which shows a fault in one row; infinite if there are no finite logits."""
     text: str
+    median: float = 0.0
+    """Trained weights amplify the rounding of a few tokens most, so this shows smaller faults of all rows."""
     is_out_of_memory: bool = False
 
 
 class _Comparison:
-    def __init__(self, engine: ScoringEngine, group: Group) -> None:
+    def __init__(self, engine: ScoringEngine, group: Group, on_error: _OnError | None) -> None:
         self._engine = engine
         self._group = group
+        self._on_error = on_error
         self._expected: Mapping[str, Tensor] = {}
+        self._num_passes = 0
+        self._worst_limit = self._median_limit = tolerance(engine.stage.dtype, engine.model.config.num_layers)
 
     def judge(self) -> CheckVerdict:
         with turned_off(FAST_PATHS):
             reference = self._measure()
-        if reference.size == math.inf:
+        if reference.worst == math.inf:
             return CheckVerdict(outcome="unchecked", detail=f"in plain mode, {reference.text}")
         with recording_use() as own:
             found = self._measure()
@@ -159,55 +184,71 @@ class _Comparison:
             return CheckVerdict(outcome="unchecked", detail=found.text)
         taken = gather_objects(sorted(own), self._group)
         used = tuple(name for name in FAST_PATHS if any(name in each for each in taken))
-        limit = self._choose_tolerance(found.size)
-        excess = found.size / limit if found.size < math.inf else None
-        detail = found.text if excess is None else f"{found.text}, where {limit:.2g} is allowed"
-        if found.size <= limit:
+        self._widen_limits(found)
+        excess, detail = self._find_excess(found)
+        if excess <= 1 and found.worst > _MAX_PASSING:
+            return CheckVerdict(outcome="unchecked", used=used, detail=f"{found.text}, but so may rounding")
+        if excess <= 1:
             return CheckVerdict(outcome="passed", used=used, detail=detail, excess=excess)
-        faulty = find_faulty(lambda: self._measure().size / limit, used, found.size / limit)
+        faulty = find_faulty(lambda: self._find_excess(self._measure())[0], used, excess)
         return CheckVerdict(
             outcome="faulty" if faulty else "unexplained",
             off=faulty or tuple(FAST_PATHS),
             used=used,
             detail=detail,
-            excess=excess,
+            excess=excess if excess < math.inf else None,
         )
 
-    def _choose_tolerance(self, deviation: float) -> float:
-        """Return that of the dtype. If it is exceeded, measure how much these weights amplify rounding."""
+    def _find_excess(self, found: _Deviation) -> tuple[float, str]:
+        """Return the larger of a run's deviations in multiples of its limit, and its description."""
+        if found.worst == math.inf:
+            return math.inf, found.text
+        size, limit, text = found.worst, self._worst_limit, found.text
+        if found.median / self._median_limit > size / limit:
+            size, limit = found.median, self._median_limit
+            text = f"the logits of the median token deviate from plain mode by {size:.2g}"
+        return size / limit, f"{text}, where {limit:.2g} is allowed"
+
+    def _widen_limits(self, found: _Deviation) -> None:
+        """Measure how far these weights amplify rounding, for as long as a deviation is unexplained."""
         engine = self._engine
-        limit = tolerance(engine.stage.dtype, engine.model.config.num_layers)
-        if deviation <= limit:
-            return limit
-        with turned_off(FAST_PATHS), adding_noise(engine, rounding_unit(engine.stage.dtype)):
-            return max(limit, min(_NOISE_FACTOR * self._measure().size, _MAX_TOLERANCE))
+        for seed in range(_MAX_NOISE_PASSES):
+            if self._find_excess(found)[0] <= 1:
+                return
+            with turned_off(FAST_PATHS), adding_noise(engine, rounding_unit(engine.stage.dtype), seed):
+                noise = self._measure()
+            if noise.worst < math.inf:
+                self._worst_limit = max(self._worst_limit, _NOISE_FACTOR * noise.worst)
+                self._median_limit = max(self._median_limit, _NOISE_FACTOR * noise.median)
 
     def _measure(self) -> _Deviation:
-        """Run the probe, and return the largest deviation of any rank from its first run."""
+        """Run the probe, and return the largest deviations of any rank from its first run."""
         layout = self._engine.model.layout
+        self._num_passes += 1
         try:
             logits = run_probe(self._engine)
             self._expected = self._expected or logits
-            own = max(_compare(name, logits[name], each) for name, each in self._expected.items())
+            own = _compare(logits, self._expected)
         except Exception as error:  # whatever a kernel, its compiler or the capture of a graph raises
-            if layout.model.size > 1 or layout.expert.size > 1:  # the others wait within a forward pass
+            others_wait = layout.model.size > 1 or layout.expert.size > 1  # within a forward pass
+            if others_wait or is_sticky(error):
+                if self._on_error:
+                    self._on_error(error, self._num_passes)
                 raise
-            own = _Deviation(math.inf, _describe_error(error), _is_out_of_memory(error))
-        return max(_Deviation(*each) for each in gather_objects(list(own), self._group))
+            text = f"a pass raised {describe_error(error)}"
+            own = _Deviation(math.inf, text, is_out_of_memory=find_memory_error(error) is not None)
+        by_rank = [_Deviation(*each) for each in gather_objects(list(own), self._group)]
+        return max(by_rank)._replace(median=max(each.median for each in by_rank))
 
 
-def _describe_error(error: Exception) -> str:
-    return f"a pass raised {type(error).__name__}: {' '.join(str(error).split()):.300}"
-
-
-def _is_out_of_memory(error: Exception) -> bool:
-    return any(isinstance(each, torch.OutOfMemoryError) for each in (error, error.__cause__))
-
-
-def _compare(name: str, actual_rv: Tensor, expected_rv: Tensor) -> _Deviation:
-    """Compare token by token, so that a fault in one row of a batch is not lost in the mean."""
-    norms_r = expected_rv.norm(dim=1).clamp(min=torch.finfo(expected_rv.dtype).tiny)
-    size = float(((actual_rv - expected_rv).norm(dim=1) / norms_r).max())
-    if not math.isfinite(size):
-        return _Deviation(math.inf, f"the logits of {name} are not finite")
-    return _Deviation(size, f"the logits of {name} deviate from plain mode by {size:.2g}")
+def _compare(actual: Mapping[str, Tensor], expected: Mapping[str, Tensor]) -> _Deviation:
+    """Compare the logits [R, V] of each pass token by token."""
+    sizes = {}
+    for name, expected_rv in expected.items():
+        norms_r = expected_rv.norm(dim=1).clamp(min=torch.finfo(expected_rv.dtype).tiny)
+        sizes[name] = (actual[name] - expected_rv).norm(dim=1) / norms_r
+        if not sizes[name].isfinite().all():
+            return _Deviation(math.inf, f"the logits of {name} are not finite")
+    worst, name = max((float(each.max()), name) for name, each in sizes.items())
+    median = float(torch.cat(list(sizes.values())).median())
+    return _Deviation(worst, f"the logits of {name} deviate from plain mode by {worst:.2g}", median)

@@ -80,6 +80,9 @@ class Graphs:
         # thread_local: calls of other threads, such as NCCL's watchdog, must not end the capture
         with (
             _without_gc(),
+            torch.cuda.stream(
+                self._stream
+            ),  # after a failed capture, torch's graph does not leave the stream
             torch.cuda.graph(graph, self._pool, self._stream, capture_error_mode="thread_local"),
         ):
             self._outputs[:size].copy_(forward(self._inputs))

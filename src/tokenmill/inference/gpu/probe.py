@@ -15,6 +15,7 @@ Shapes: R scored tokens, V vocab_size, E experts.
 import contextlib
 import functools
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Protocol
 
 import numpy as np
@@ -25,6 +26,7 @@ from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.requests import Ids, ScoreRequest
+from tokenmill.models.attention import ForwardContext
 from tokenmill.models.experts import Router
 
 __all__: list[str] = []
@@ -138,14 +140,18 @@ def _fixed_routing(engine: EngineLike) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def adding_noise(engine: EngineLike, unit: float) -> Iterator[None]:
+def adding_noise(engine: EngineLike, unit: float, seed: int = 0) -> Iterator[None]:
     """Change every input of every block by up to ``unit`` of its value, as other rounding would."""
-    random = torch.Generator().manual_seed(0)
+    random = torch.Generator().manual_seed(seed)
 
-    def disturb(_: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-        states, *others = inputs
-        noise = torch.empty(states.shape).uniform_(-unit, unit, generator=random)
-        return (states + states * noise.to(states), *others)
+    def add_noise(values: Tensor) -> Tensor:
+        return values + values * torch.empty(values.shape).uniform_(-unit, unit, generator=random).to(values)
+
+    def disturb(_: nn.Module, inputs: tuple[Tensor, ForwardContext]) -> tuple[Tensor, ForwardContext]:
+        states, call = inputs
+        # Queries and keys with large biases hardly move with the states, but are rounded all the same.
+        full, windowed = ((add_noise(cos), add_noise(sin)) for cos, sin in call.rope)
+        return add_noise(states), replace(call, rope=(full, windowed))
 
     with contextlib.ExitStack() as stack:
         for block in engine.model.layers.values():

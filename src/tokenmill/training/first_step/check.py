@@ -16,6 +16,10 @@ from collections.abc import Callable
 import torch
 
 from tokenmill.errors import TokenmillError
+from tokenmill.kernels.checking.failed_passes import (
+    describe_error,
+    find_memory_error,
+)
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, off_now, recording_use, turned_off
 from tokenmill.kernels.checking.search import find_faulty
 from tokenmill.kernels.checking.tolerance import rounding_unit, tolerance
@@ -34,7 +38,6 @@ AroundPass = Callable[[], contextlib.AbstractContextManager[object]]
 _NOISE_MARGIN = 3.0
 """A deviation counts as rounding up to this multiple of what noise of a rounding's size does."""
 _MAX_NOISE_PASSES = 3  # one draw can be small by chance, above all for a parameter of few values
-_MAX_ERROR_CHARACTERS = 300
 
 
 def check_batch(model: ParallelModel, batch: Batch) -> CheckVerdict:
@@ -50,11 +53,6 @@ def check_workload(work: CheckWorkload, around_pass: AroundPass = contextlib.nul
     """
     with comparable_passes(work):
         return _Comparison(work, around_pass).judge()
-
-
-def describe_error(error: BaseException) -> str:
-    """Return an error as a part of one sentence."""
-    return f"{type(error).__name__}: {' '.join(str(error).split())[:_MAX_ERROR_CHARACTERS].rstrip('.')}"
 
 
 class _Comparison:
@@ -149,7 +147,7 @@ class _Comparison:
             if model.device.type == "cuda":
                 torch.cuda.synchronize(model.device)  # raises again if the error has ended CUDA's context
             self._error = describe_error(error)
-            self._is_out_of_memory = isinstance(error, torch.OutOfMemoryError)
+            self._is_out_of_memory = find_memory_error(error) is not None
         if found is None:
             for chunk in model.chunks:
                 chunk.zero_grad()

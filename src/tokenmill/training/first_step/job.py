@@ -10,8 +10,11 @@ import torch
 
 from tokenmill.errors import GpuMemoryError, TokenmillError
 from tokenmill.executors.job import Task
-from tokenmill.kernels.checking.fast_paths import FAST_PATHS, in_plain_mode, turn_off
-from tokenmill.kernels.checking.search import find_suspect
+from tokenmill.kernels.checking.failed_passes import (
+    find_memory_error,
+    spare_next_attempt,
+)
+from tokenmill.kernels.checking.fast_paths import in_plain_mode, turn_off
 from tokenmill.kernels.checking.verdicts import (
     CheckVerdict,
     device_model,
@@ -21,7 +24,7 @@ from tokenmill.kernels.checking.verdicts import (
 )
 from tokenmill.kernels.jit import reporting_compilations
 from tokenmill.parallel.collectives import Group, gather_objects
-from tokenmill.training.first_step.check import check_workload, describe_error
+from tokenmill.training.first_step.check import check_workload
 from tokenmill.training.first_step.passes import CheckWorkload
 from tokenmill.training.parallel_model import ParallelModel
 
@@ -33,7 +36,6 @@ OpenWorkload = Callable[[int], contextlib.AbstractContextManager[CheckWorkload]]
 """Divisor of the sequences' length -> the context in which there is such a microbatch."""
 
 _DIVISORS = (1, 2, 4, 8, 16)
-_PASSES_IF_EQUAL = 2
 _SAVE_NO_MEMORY = ("rope", "flash_library", "batched_collectives", "overlap")
 
 
@@ -94,6 +96,8 @@ class JobCheck:
         self._verdicts[subject] = verdict
         turn_off(verdict.off)
         text = prefix + verdict.describe()
+        if verdict.off:  # it outlasts the node, which may have been the cause
+            text += f". To check again at the next start, remove {self._url}"
         if verdict.outcome == "passed":
             self._task.log.info("%s", text)
         elif self._everyone.rank == 0:
@@ -117,7 +121,11 @@ class JobCheck:
         except Exception as error:
             if self._everyone.size == 1 or isinstance(error, TokenmillError):
                 raise
-            self._spare_next_attempt(subject, error)
+            spare_next_attempt(
+                self._url, subject, error, rank=self._everyone.rank, num_passes=self._num_passes
+            )
+            if not (in_plain_mode() or find_memory_error(error)):
+                error.add_note(f"To rule out all fast paths, set the option plain of {self._task.job.name}.")
             if isinstance(error, torch.OutOfMemoryError) and in_plain_mode():
                 # Without a cause, so that the job does not take smaller options for a pass that no step has.
                 raise GpuMemoryError(
@@ -127,17 +135,3 @@ class JobCheck:
                     fix="none is needed: the next attempt leaves out the check",
                 ) from None
             raise
-
-    def _spare_next_attempt(self, subject: str, error: Exception) -> None:
-        """Store what the next attempt must leave out, so that it does not end with the same error."""
-        detail = f"a pass on rank {self._everyone.rank} raised {describe_error(error)}"
-        if isinstance(error, torch.OutOfMemoryError) or in_plain_mode():
-            verdict = CheckVerdict(outcome="unchecked", detail=detail)
-            if self._num_passes > _PASSES_IF_EQUAL:
-                detail = f"the results differ from plain mode, and then {detail}"
-                verdict = CheckVerdict(outcome="unexplained", off=tuple(FAST_PATHS), detail=detail)
-            write_verdict(self._url, subject, verdict)
-        elif suspect := find_suspect(error):  # the subject stays open, so the other fast paths get checked
-            write_verdict(self._url, suspect, CheckVerdict(outcome="faulty", off=(suspect,), detail=detail))
-        else:
-            error.add_note(f"To rule out all fast paths, set the option plain of {self._task.job.name}.")

@@ -4,6 +4,8 @@ import contextlib
 from collections.abc import Iterator
 from dataclasses import replace
 
+import torch
+
 from tokenmill.executors.job import Task
 from tokenmill.kernels.checking.verdicts import is_check_due
 from tokenmill.parallel.collectives import World
@@ -37,6 +39,8 @@ def check_learner(config: TrainerConfig, task: Task, world: World, learner: Lear
         model.set_seq_len(seq_len)
         yield batch_workload(model, batch, z_loss=config.optimizer.z_loss, accumulates=accumulates)
         model.set_seq_len(config.seq_len)
+        if divisor > 1 and config.parallel.compile:
+            torch.compiler.reset()  # at a second length torch would compile the whole job for dynamic shapes
 
     setup = [plain(config.parallel), config.microbatch_size, config.dtype, config.products, config.fp8]
     checks = JobCheck(task, model.layout.everyone, setup, _predict_fit(config, task, world, model))

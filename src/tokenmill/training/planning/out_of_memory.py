@@ -9,7 +9,6 @@ choice that was planned far below it would be made again.
 import contextlib
 import functools
 import gc
-import re
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, replace
 
@@ -19,6 +18,9 @@ from tokenmill import storage
 from tokenmill.errors import GpuMemoryError, JobError, TokenmillError
 from tokenmill.executors.gangs.ending import translating_errors
 from tokenmill.executors.job import Task
+from tokenmill.kernels.checking.failed_passes import (
+    find_memory_error,
+)
 from tokenmill.parallel.devices import capped_allocator
 from tokenmill.training.compute_settings import allow_varying_sizes
 from tokenmill.training.planning.fitting import MAX_SHARE
@@ -32,8 +34,6 @@ _MIN_GAIN_SHARE = 0.01
 """A choice that saves less is not worth a restart."""
 _LIBRARY_SHARE = 0.05
 """Share of a GPU that the allocator gives up when a library beside it has run out."""
-_LIBRARY_ERROR = re.compile(r"(?i:cuda|hip)\b.*\bout of memory|_STATUS_ALLOC_FAILED|Failed to CUDA \w*alloc")
-"""The words of CUDA, Triton, cuBLAS and NCCL, which have no class of exception for this."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,20 +76,11 @@ def guarding_memory(task: Task, device: torch.device, choice: MemoryChoice | Non
 
 def _translate(task: Task, choice: MemoryChoice, error: BaseException) -> BaseException:
     """Return the error that ends the attempt; a second call records the same budget."""
-    if (cause := _find_memory_error(error)) is None:
+    if (cause := find_memory_error(error)) is None:
         return error
     translated = _lower_budget(task, choice, cause)
     translated.__cause__ = error
     return translated
-
-
-def _find_memory_error(error: BaseException | None) -> BaseException | None:
-    """Return the exception, or the cause of it, that says that a GPU's memory is used up."""
-    while error is not None and not isinstance(error, torch.OutOfMemoryError):
-        if isinstance(error, RuntimeError) and _LIBRARY_ERROR.search(str(error)):
-            break
-        error = error.__cause__
-    return error
 
 
 def _lower_budget(task: Task, choice: MemoryChoice, cause: BaseException) -> TokenmillError:

@@ -1,0 +1,56 @@
+"""What an error in a pass of a first-step check says about the fast paths."""
+
+import re
+
+import torch
+
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, in_plain_mode
+from tokenmill.kernels.checking.search import find_suspect
+from tokenmill.kernels.checking.verdicts import CheckVerdict, write_verdict
+
+__all__: list[str] = []
+
+_MAX_CHARACTERS = 300
+_PASSES_IF_EQUAL = 2
+_LIBRARY_ERROR = re.compile(r"(?i:cuda|hip)\b.*\bout of memory|_STATUS_ALLOC_FAILED|Failed to CUDA \w*alloc")
+"""The words of CUDA, Triton, cuBLAS and NCCL, which have no class of exception for this."""
+_STICKY_ERROR = re.compile(
+    r"illegal (memory access|instruction)|misaligned address|device-side assert|launch failure|uncorrectable"
+)
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an error as a part of one sentence."""
+    return f"{type(error).__name__}: {' '.join(str(error).split())[:_MAX_CHARACTERS].rstrip('.')}"
+
+
+def find_memory_error(error: BaseException | None) -> BaseException | None:
+    """Return the exception, or the cause of it, that says that a GPU's memory is used up."""
+    while error is not None and not isinstance(error, torch.OutOfMemoryError):
+        if isinstance(error, RuntimeError) and _LIBRARY_ERROR.search(str(error)):
+            break
+        error = error.__cause__
+    return error
+
+
+def is_sticky(error: Exception) -> bool:
+    """Return whether an error has ended CUDA's context. Some later call raises it, whatever its cause was."""
+    return _STICKY_ERROR.search(str(error)) is not None
+
+
+def spare_next_attempt(url: str, subject: str, error: Exception, *, rank: int, num_passes: int) -> None:
+    """Store what the next attempt must leave out, so that it does not end with the same error.
+
+    Call it while the switches are still those of the pass, which is the last of ``num_passes``.
+    """
+    if is_sticky(error):  # a bad GPU must not cost the job its check or a sound kernel on all others
+        return
+    detail = f"a pass on rank {rank} raised {describe_error(error)}"
+    if find_memory_error(error) or in_plain_mode():
+        verdict = CheckVerdict(outcome="unchecked", detail=detail)
+        if num_passes > _PASSES_IF_EQUAL:
+            detail = f"the results differ from plain mode, and then {detail}"
+            verdict = CheckVerdict(outcome="unexplained", off=tuple(FAST_PATHS), detail=detail)
+        write_verdict(url, subject, verdict)
+    elif suspect := find_suspect(error):  # the subject stays open, so the other fast paths get checked
+        write_verdict(url, suspect, CheckVerdict(outcome="faulty", off=(suspect,), detail=detail))
