@@ -1,4 +1,4 @@
-"""What an error in a pass of a first-step check says about the fast paths."""
+"""Errors in the passes of a first-step check, and the verdicts that follow from them."""
 
 import re
 
