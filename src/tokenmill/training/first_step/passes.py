@@ -102,7 +102,7 @@ def run_pass(work: CheckWorkload, *, count: int, recomputes: bool, noise_seed: i
     """
     model = work.model
     count = model.num_evaluated(count)
-    sketches = Sketches()
+    sketches = Sketches(has_noise=bool(noise_seed))
     gathers = work.learns and not is_off("overlap") and _forget_foreign_rows(model)
     watcher = _BlockWatcher(model, sketches, noise_seed)
     with model.wrapping_blocks(watcher.run_block, recomputes=recomputes):

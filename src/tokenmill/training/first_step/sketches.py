@@ -22,6 +22,8 @@ __all__: list[str] = []
 LOSS = "the loss"
 _COLUMNS = 16  # a distance is then known to about a fifth, and the scale of the signs is exact in any dtype
 _MIN_AVERAGED_TOKENS = 128  # one token of a trained model is off by up to ten times the limit of the loss
+_FEW_VALUES_SPREAD = 2.0
+"""Noise counts so many times in a gradient of few values, whose error varies more from draw to draw."""
 _TINY = 1e-30
 
 
@@ -36,11 +38,13 @@ class Sketches:
     """One rank's summaries of a pass, by the words that name them in a message.
 
     Attributes:
+        has_noise: the pass was disturbed, to measure how far the model amplifies rounding.
         tokens: values that are compared token by token, so that one wrong row among thousands shows.
         gradients: this rank's part of each parameter's gradient, as one row.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_noise: bool = False) -> None:
+        self.has_noise = has_noise
         self.tokens: dict[str, Sketch] = {}
         self.gradients: dict[str, Sketch] = {}
         self._signs = functools.cache(_draw_signs)
@@ -114,6 +118,8 @@ class Reference:
             name: max(norm, statistics.median(by_kind[kind_of(name)]), least, _TINY)
             for name, norm in norms.items()
         }
+        sizes = {name: float(each.rows.numel()) for name, each in expected.gradients.items()}
+        self._sizes = self._reduce(sizes, self._gradient_names, "sum")
 
     def measure_deviations(self, found: Sketches) -> dict[str, float]:
         """Return the deviation of each value, the same on all ranks; infinite if a number is not finite."""
@@ -125,6 +131,8 @@ class Reference:
         }
         for name, distance in self._add_squares(distances).items():
             deviations[name] = distance / self._scales[name] if math.isfinite(distance) else math.inf
+            if found.has_noise and self._sizes[name] < _COLUMNS:
+                deviations[name] *= _FEW_VALUES_SPREAD
         return deviations
 
     def locate(self, name: str, found: Sketches) -> str:
