@@ -63,7 +63,7 @@ KNOWN_MISSES = (
     ),
     KnownMiss(
         report="kernel_faults",
-        row="fault/pretraining/fp8._quantize_kernel/backward/.*: not noticed",
+        row="fault/pretraining/fp8._quantize_kernel/backward/last row: not noticed",
         at_least=0.5,
         reason="a quarter is one step of E5M2, the format of gradients",
     ),

@@ -6,12 +6,12 @@ import importlib
 import json
 import math
 import multiprocessing
-import multiprocessing.pool
 import os
 import re
 import sys
 import traceback
 from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 
 from lib.known_misses import mark_known_miss
@@ -39,7 +39,7 @@ _SOUND_SETUPS = {
     "expert": ("experts", "odd experts"),
     "recurrent": ("Mamba-2", "DeltaNet"),
 }
-_ranks: list[multiprocessing.pool.Pool] = []
+_ranks: list[ProcessPoolExecutor] = []
 
 
 def _start_rank() -> None:
@@ -50,16 +50,18 @@ def _start_rank() -> None:
 def _execute(run: Run) -> list[Outcome]:
     """Return the outcome on each rank."""
     while len(_ranks) < run.num_ranks:
-        _ranks.append(multiprocessing.get_context("fork").Pool(1, _start_rank))
+        _ranks.append(ProcessPoolExecutor(1, multiprocessing.get_context("fork"), _start_rank))
     with work_folder() as folder:
         arguments = run, folder, write_inputs(run, folder)
-        started = [_ranks[rank].apply_async(run_rank, (*arguments, rank)) for rank in range(run.num_ranks)]
-        return [each.get(_MAX_JOB_SECONDS) for each in started]
+        started = [_ranks[rank].submit(run_rank, *arguments, rank) for rank in range(run.num_ranks)]
+        return [each.result(_MAX_JOB_SECONDS) for each in started]
 
 
 def _end_ranks() -> None:
+    for process in multiprocessing.active_children():
+        process.kill()
     while _ranks:
-        _ranks.pop().terminate()
+        _ranks.pop().shutdown()
 
 
 @functools.cache
