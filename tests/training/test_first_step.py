@@ -17,9 +17,7 @@ from training_runs import files, metrics, one
 
 from tokenmill.kernels import swiglu
 from tokenmill.kernels.checking import verdicts
-from tokenmill.kernels.checking.failed_passes import (
-    spare_next_attempt,
-)
+from tokenmill.kernels.checking.failed_passes import spare_next_attempt
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, is_on, off_now, turned_off
 from tokenmill.kernels.checking.search import find_faulty
 from tokenmill.kernels.checking.verdicts import forcing_checks, read_verdicts, verdicts_url

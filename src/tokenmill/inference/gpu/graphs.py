@@ -80,9 +80,8 @@ class Graphs:
         # thread_local: calls of other threads, such as NCCL's watchdog, must not end the capture
         with (
             _without_gc(),
-            torch.cuda.stream(
-                self._stream
-            ),  # after a failed capture, torch's graph does not leave the stream
+            # After a failed capture, torch.cuda.graph does not leave the stream.
+            torch.cuda.stream(self._stream),
             torch.cuda.graph(graph, self._pool, self._stream, capture_error_mode="thread_local"),
         ):
             self._outputs[:size].copy_(forward(self._inputs))

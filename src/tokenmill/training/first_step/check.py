@@ -16,10 +16,7 @@ from collections.abc import Callable
 import torch
 
 from tokenmill.errors import TokenmillError
-from tokenmill.kernels.checking.failed_passes import (
-    describe_error,
-    find_memory_error,
-)
+from tokenmill.kernels.checking.failed_passes import describe_error, find_memory_error
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, off_now, recording_use, turned_off
 from tokenmill.kernels.checking.search import find_faulty
 from tokenmill.kernels.checking.tolerance import rounding_unit, tolerance

@@ -10,10 +10,7 @@ import torch
 
 from tokenmill.errors import GpuMemoryError, TokenmillError
 from tokenmill.executors.job import Task
-from tokenmill.kernels.checking.failed_passes import (
-    find_memory_error,
-    spare_next_attempt,
-)
+from tokenmill.kernels.checking.failed_passes import find_memory_error, spare_next_attempt
 from tokenmill.kernels.checking.fast_paths import in_plain_mode, turn_off
 from tokenmill.kernels.checking.verdicts import (
     CheckVerdict,

@@ -23,7 +23,7 @@ LOSS = "the loss"
 _COLUMNS = 16  # a distance is then known to about a fifth, and the scale of the signs is exact in any dtype
 _MIN_AVERAGED_TOKENS = 128  # one token of a trained model is off by up to ten times the limit of the loss
 _FEW_VALUES_SPREAD = 2.0
-"""Noise counts so many times in a gradient of few values, whose error varies more from draw to draw."""
+"""Factor on the noise in a gradient of few values, whose error varies more from draw to draw."""
 _TINY = 1e-30
 
 
