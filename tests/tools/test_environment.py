@@ -30,6 +30,7 @@ fi
 INSTALLED = """#!/bin/sh
 if [ "$1" = -c ]; then exit 0; fi
 echo "$@" >>pip.log
+if [ "$2" = compileall ]; then exit 0; fi
 if [ "$1" = -P ] && [ -n "$UV_STATUS" ]; then exit "$UV_STATUS"; fi
 printf '%s\\n' 'Collecting thing' 'ERROR: No matching distribution found for thing' 'more of it'
 sleep "${PIP_SECONDS:-0}"
