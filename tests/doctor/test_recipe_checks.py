@@ -129,3 +129,15 @@ def test_the_command_checks_a_job_on_its_two_ranks(tmp_path):
     assert "First-step check of the recipe llama-8b" in result.stdout
     [found] = json.loads((tmp_path / "doctor.json").read_text())["recipe"]["jobs"]
     assert (found["ranks"], found["verdicts"]["training"]["outcome"]) == (2, "passed")
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [("--gpus-per-node 4 --recipe llama-8b", "--ntasks-per-node=4"), ("", "only CPUs are checked")],
+)
+def test_a_cluster_that_does_not_show_its_gpus(words, text, fake_slurm, tmp_path):
+    fake_slurm.fail("sinfo", "Access denied", times=-1)
+    site = tmp_path / "site.yaml"
+    site.write_text("name: mine\ngpu_partition: gpu\n")
+    command = ["doctor", f"--site={site}", f"--run-dir={tmp_path}/run", "--dry-run", *words.split()]
+    assert text in CliRunner().invoke(cli.app, command).output

@@ -69,6 +69,7 @@ def test_a_job_gets_the_value_of_an_override(name):
         for key, default in options(built(job))
         if key.startswith(("config.", "resources.", "sharding.", "tolerance."))
         for value in (default, another(default))
+        if (key, value) != ("config.reader.input", "")  # it stands for the default input, by whatever name
     ]
     random.Random(name).shuffle(choices)
     num_accepted = 0

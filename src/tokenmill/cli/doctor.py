@@ -123,7 +123,7 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
     if options.dry_run:
         if plan is not None:
             recipe = replace(recipe, jobs=tuple(each.jobs[0] for each in plan.gangs.values()))
-            executor = make_executor(placement, run_dir, only_look=True)
+            executor = _make_recipe_executor(options, placement, run_dir)
         show_plan(output, recipe, run_dir, executor)
         return
     if not site:
@@ -137,7 +137,7 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
     diagnosis = diagnose(evidence, site.name if site else socket.gethostname(), site, known)
     diagnosis = replace(diagnosis, findings=[*diagnosis.findings, *judge_trial(trial)])
     if plan is not None:
-        diagnosis = _check_recipe(diagnosis, plan, options.run_dir, placement, output)
+        diagnosis = _check_recipe(diagnosis, plan, options, placement, output)
     took = units.duration(time.time() - started)
     facts = {"run folder": run_dir, "started": units.moment(started), "took": took}
     _report(diagnosis, options, facts, output)
@@ -149,13 +149,29 @@ def _find_size(site: Site | None, section: str, options: DoctorOptions) -> GangS
     wants_gpus = options.gpus_per_node != 0 and not options.ranks_per_node
     place = site.for_kind(has_gpus=wants_gpus, section=section) if site else None
     with on_cluster(place.cluster if place else ""):
-        return gang_size(
+        size = gang_size(
             place,
             ClusterFacts(),
             num_nodes=options.nodes,
             gpus=options.gpus_per_node,
             ranks=options.ranks_per_node,
         )
+    if site and site.gpu_partition and wants_gpus and not size.has_gpus:
+        print(
+            f"warning: sinfo does not answer or shows no GPUs in partition {site.gpu_partition}, "
+            "so only CPUs are checked; to check GPUs, add --gpus-per-node N",
+            file=sys.stderr,
+        )
+    return size
+
+
+def _make_recipe_executor(options: DoctorOptions, placement: PlacementOptions, run_dir: str) -> Executor:
+    """Return the executor for the gangs of ``--recipe``, whose nodes have the GPUs that the user names."""
+    executor = make_executor(placement, run_dir, only_look=options.dry_run)
+    if options.gpus_per_node and isinstance(executor, SlurmExecutor):
+        site = replace(executor.site, gpus_per_node=options.gpus_per_node)
+        return SlurmExecutor(site, only_look=options.dry_run)
+    return executor
 
 
 def _plan_recipe(options: DoctorOptions, overrides: Sequence[str], own: Recipe) -> CheckPlan | None:
@@ -185,17 +201,18 @@ def _plan_recipe(options: DoctorOptions, overrides: Sequence[str], own: Recipe) 
 
 
 def _check_recipe(
-    diagnosis: Diagnosis, plan: CheckPlan, run_dir: str, placement: PlacementOptions, output: Output
+    diagnosis: Diagnosis, plan: CheckPlan, options: DoctorOptions, placement: PlacementOptions, output: Output
 ) -> Diagnosis:
     """Run the gangs in turn, placed as their jobs would be, and add their results to the diagnosis."""
     jobs = []
     for name, gang in plan.gangs.items():
         if not output.quiet:
             print(f"checking the first step of {name}", file=sys.stderr)
-        own_dir = storage.join(run_dir, "recipe", name)
+        own_dir = storage.join(options.run_dir, "recipe", name)
         url = storage.absolute(own_dir)
         try:
-            folder, failure = _run_gang(gang, url, make_executor(placement, url), placement, output)
+            executor = _make_recipe_executor(options, placement, url)
+            folder, failure = _run_gang(gang, url, executor, placement, output)
         except SubmissionError as error:  # the results so far must still be reported
             folder = lay_out(gang, url)[name].folder
             failure = str(error)

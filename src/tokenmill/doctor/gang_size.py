@@ -123,12 +123,13 @@ def _local_size(num_nodes: int, gpus: int | None, ranks: int | None) -> GangSize
         )
     visible = 0 if ranks or gpus == 0 else len(visible_gpus())
     if gpus and gpus > visible:
+        advice = "leave it out" if visible else "see what nvidia-smi and CUDA_VISIBLE_DEVICES say"
         raise ConfigError(
             "this machine has too few GPUs",
             where="--gpus-per-node",
             expected=f"at most {visible}",
             got=str(gpus),
-            fix="leave it out, or check a cluster with --site NAME",
+            fix=f"{advice}, or check a cluster with --site NAME",
         )
     return GangSize(
         num_nodes=1, ranks_per_node=gpus or visible or ranks or _LOCAL_RANKS, has_gpus=visible > 0

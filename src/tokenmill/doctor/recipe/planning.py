@@ -8,7 +8,7 @@ from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.planning.origins import max_tokens_at, sizes_at
 from tokenmill.doctor.recipe.config import AlignmentJob, CheckPlan, JobCheckConfig
 from tokenmill.doctor.recipe.job import run
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, FixScope
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.executors.ports import role_of_entry
@@ -55,7 +55,7 @@ def plan_checks(
         check = _describe_job(job, options[job.name], build_request(job))
         gang = Job(
             name=job.name,
-            entry=f"{run.__module__}.run",
+            entry=f"{run.__module__}.{run.__name__}",
             config=config.plain(replace(check, started=doctor.config["started"])),
             layout="gang",
             sharding=Sharding(mode="whole"),
@@ -99,7 +99,7 @@ def _describe_job(job: Job, options: _Options, request: EstimateRequest) -> JobC
         _find_sizes(request, "checkpoint")
     spec = resolve_spec(found[0], request)
     if error := layout_refusal(spec, request.num_tasks, key=role_of_entry(job.entry).options_key):
-        error.fill("jobs.JOB.", f"jobs.{job.name}.")
+        error.scope_fix(FixScope(job=job.name))
         raise error
     return JobCheckConfig(models={"checkpoint": spec.model}, pretraining=found[0])
 

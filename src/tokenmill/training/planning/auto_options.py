@@ -6,7 +6,6 @@ from dataclasses import replace
 from tokenmill import checkpoint
 from tokenmill.errors import FormatError, InputError, StorageError
 from tokenmill.executors.job import Task
-from tokenmill.executors.named_files import load_hardware
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import DTYPES, choose_dtype, describe, dtype_name
@@ -76,6 +75,8 @@ def choose_options(
 
 def _find_fix(layout: TrainingLayout, task: Task, max_bytes: float) -> str:
     """Return the overrides of the fastest changes with which a layout takes at most so many bytes."""
+    from tokenmill.executors.named_files import load_hardware  # a rank need not have a parser for YAML
+
     changes = remedies(layout, task.hardware or load_hardware("h100"), max_bytes)[:_MAX_FIXES]
     fixes = [
         " ".join(f"--set jobs.JOB.config.{each}" for each in change.text.split(", ")) for change in changes
