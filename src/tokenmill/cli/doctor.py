@@ -168,7 +168,7 @@ def _find_size(site: Site | None, section: str, options: DoctorOptions) -> GangS
 def _make_recipe_executor(options: DoctorOptions, placement: PlacementOptions, run_dir: str) -> Executor:
     """Return the executor for the gangs of ``--recipe``, whose nodes have the GPUs that the user names."""
     executor = make_executor(placement, run_dir, only_look=options.dry_run)
-    if options.gpus_per_node and isinstance(executor, SlurmExecutor):
+    if options.gpus_per_node and isinstance(executor, HasSite):
         site = replace(executor.site, gpus_per_node=options.gpus_per_node)
         return SlurmExecutor(site, only_look=options.dry_run)
     return executor
