@@ -134,7 +134,7 @@ def test_a_run_without_quotes_keeps_the_price_of_its_tasks(lab: Lab) -> None:
     lab.submit("b", 2)  # sacct has forgotten it
     lab.account("1", 1)
     usage = replace(total([]), core_hours=3, gpu_hours=2)
-    trackers: Any = dict.fromkeys("ab", SimpleNamespace(usage=usage, list_spans=list))
+    trackers: Any = dict.fromkeys("ab", SimpleNamespace(replaced=[], usage=usage, list_spans=list))
     found = bill.make_bill(str(lab.run), records.refresh_records(str(lab.run)), trackers) or {}
     lines = [(line["core_hours"], line["gpu_hours"], line["is_estimate"]) for line in found["lines"]]
     assert lines == [(8, 2, True), (3, 2, True)]

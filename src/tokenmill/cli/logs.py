@@ -7,7 +7,7 @@ import typer
 
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import driver_of, find_shard, folders_of
+from tokenmill.executors.run_state import driver_of, find_replaced_folders, find_shard, folders_of
 from tokenmill.operations import report as reports
 from tokenmill.operations.tables import print_table
 
@@ -38,7 +38,8 @@ def logs(
         elif target or failed:
             for attempt in attempts:
                 shard = f"{attempt['job']}/{attempt['shard']}"
-                print(f"=== {shard} attempt {attempt['attempt']} {attempt['outcome']}")
+                note = " (with earlier options)" if attempt["is_replaced"] else ""
+                print(f"=== {shard} attempt {attempt['attempt']} {attempt['outcome']}{note}")
                 print(reports.log_tail(attempt["log"], tail or sys.maxsize).rstrip())
         else:
             columns = ["job", "shard", "attempt", "rank", "host", "outcome", "class", "seconds"]
@@ -52,17 +53,25 @@ def _cell(value: Any) -> str:
 
 
 def _attempts(run_dir: str, target: str, *, failed: bool) -> list[dict[str, Any]]:
-    """Attempts of a run, ``JOB`` or ``JOB/SHARD``, each with its job and the URL of its log."""
+    """Attempts of a run, ``JOB`` or ``JOB/SHARD``, each with its job and the URL of its log.
+
+    A job's attempts with earlier options come before those with its current ones.
+    """
     job, shard = find_shard(run_dir, target) if target else ("", None)
     driven = driver_of(run_dir) is not None
 
-    def records(folder: JobFolder) -> list[dict[str, Any]]:
-        every = reports.mark_lost(folder, folder.attempts(), driven=driven)
-        return [attempt for attempt in every if not failed or attempt["outcome"] in reports.FAILED_OUTCOMES]
+    def records(name: str, folder: JobFolder, *, is_replaced: bool) -> list[dict[str, Any]]:
+        every = reports.mark_lost(folder, folder.attempts(), driven=driven and not is_replaced)
+        return [
+            {"job": name, **each, "is_replaced": is_replaced, "log": folder.attempt_files.find_log(each)}
+            for each in every
+            if shard in (None, each["shard"]) and (not failed or each["outcome"] in reports.FAILED_OUTCOMES)
+        ]
 
-    return [
-        {"job": name, **attempt, "log": folder.attempt_files.find_log(attempt)}
-        for name, folder in folders_of(run_dir, job).items()
-        for attempt in records(folder)
-        if shard in (None, attempt["shard"])
-    ]
+    replaced = find_replaced_folders(run_dir)
+    attempts = []
+    for name, folder in folders_of(run_dir, job).items():
+        earlier = [each for old in replaced.get(name, ()) for each in records(name, old, is_replaced=True)]
+        attempts += sorted(earlier, key=lambda attempt: (attempt["shard"], attempt["started"]))
+        attempts += records(name, folder, is_replaced=False)
+    return attempts

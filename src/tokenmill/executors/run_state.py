@@ -8,6 +8,7 @@ latest/<name>/<port>/     links to what complete jobs have written, see ``tokenm
 report.json, report.html
 """
 
+import contextlib
 import shlex
 import socket
 from collections.abc import Iterable, Mapping
@@ -15,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from tokenmill import storage
-from tokenmill.errors import ConfigError, DivergenceError, InputError
+from tokenmill.errors import ConfigError, DivergenceError, InputError, TokenmillError
 from tokenmill.executors.activity import Activity, activity_of, resume_hint
 from tokenmill.executors.backends.queues import queue_access
 from tokenmill.executors.documents.stalls import read_stall
@@ -25,7 +26,7 @@ from tokenmill.executors.leases import is_running, machine_id
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.sweep import recorded_sweep
 from tokenmill.executors.quota.layout import locate_job
-from tokenmill.executors.record.files import has_manifest, locate_run_file
+from tokenmill.executors.record.files import has_manifest, is_job, locate_run_file
 from tokenmill.executors.submissions import (
     QueueAnswer,
     Submission,
@@ -127,6 +128,25 @@ def folders_of(run_url: str, job: str = "") -> dict[str, JobFolder]:
         raise unknown("job", job, rows, run_url)
     base = storage.absolute(run_url)
     return {name: JobFolder(locate_job(base, rows[name])) for name in rows if name == (job or name)}
+
+
+def find_replaced_folders(run_url: str) -> dict[str, list[JobFolder]]:
+    """Return by a job's name the folders in which it was left unfinished when its options were changed.
+
+    A complete folder of other options is a result of its own, and is left out.
+    """
+    root = storage.join(storage.absolute(run_url), "jobs")
+    current = {row["name"]: row["folder"].rpartition("/")[2] for row in read_run(run_url)["jobs"]}
+    found: dict[str, list[JobFolder]] = {}
+    for name in storage.list_names(root):
+        job = name.rpartition("-")[0]
+        url = storage.join(root, name)
+        if current.get(job, name) == name or not is_job(url) or has_manifest(url):
+            continue
+        folder = JobFolder(url)
+        with contextlib.suppress(TokenmillError):  # a record that cannot be read must not hide the run
+            found.setdefault(folder.job.name, []).append(folder)
+    return found
 
 
 def diverged_jobs(run_url: str) -> set[str]:

@@ -18,7 +18,7 @@ import copy
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
@@ -36,6 +36,11 @@ _MAX_HEARTBEATS = 500
 """Heartbeats read per launch and poll; the first poll reads all."""
 MAX_GANG_RECORDS = 4096
 """Records of a gang, ranks times attempts, up to which those of all ranks are read."""
+_SPENT = (
+    *("launches", "tasks", "task_seconds", "attempt_seconds"),
+    *("core_hours", "used_core_hours", "wasted_core_hours", "gpu_hours", "cost"),
+)
+"""The fields of ``Usage`` that say what was spent, whatever came of it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,11 +114,7 @@ def total(usages: Sequence[Usage]) -> Usage:
         attempts.update(usage.attempts)
         failures.update(usage.failures)
     sums: dict[str, Any] = {
-        key: sum(getattr(usage, key) for usage in usages)
-        for key in (
-            *("launches", "tasks", "task_seconds", "attempt_seconds", "done_seconds"),
-            *("core_hours", "used_core_hours", "wasted_core_hours", "gpu_hours", "cost"),
-        )
+        key: sum(getattr(usage, key) for usage in usages) for key in (*_SPENT, "done_seconds")
     }
     return Usage(
         attempts=dict(attempts),
@@ -147,10 +148,19 @@ _Lives = dict[tuple[_TaskKey, str, int], tuple[float, float]]
 
 
 class UsageTracker:
-    """Incremental usage of one job: records that can no longer change are read only once."""
+    """Incremental usage of one job: records that can no longer change are read only once.
 
-    def __init__(self, folder: JobFolder, prices: Prices | None = None) -> None:
+    Its time and cost include those of the ``replaced`` folders, in which it ran with other options.
+    """
+
+    def __init__(
+        self, folder: JobFolder, prices: Prices | None = None, replaced: Sequence[JobFolder] = ()
+    ) -> None:
         self.folder = folder
+        self.replaced = [UsageTracker(each, prices) for each in replaced]
+        """The trackers of those folders, which are polled only once."""
+        for tracker in self.replaced:
+            tracker.poll(alive=False)
         self.usage = Usage()
         """Result of the last poll."""
         self._prices = prices or Prices()
@@ -189,6 +199,9 @@ class UsageTracker:
         dead = [] if alive else [final_record(self.folder, record) for record in running]
         self._alive = alive
         self.usage = self._tally.usage(self._resources, self._prices, running if alive else (), dead)
+        if self.replaced:
+            whole = total([self.usage, *(each.usage for each in self.replaced)])
+            self.usage = replace(self.usage, **{key: getattr(whole, key) for key in _SPENT})
         return self.usage
 
     def list_spans(self) -> list[tuple[str, str, float, float]]:

@@ -19,7 +19,14 @@ from tokenmill.executors.launch import is_queued
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.quota.archives import read_file
 from tokenmill.executors.quota.marks import released_ports
-from tokenmill.executors.run_state import JobStatus, driver_of, job_status, queue_of, read_run
+from tokenmill.executors.run_state import (
+    JobStatus,
+    driver_of,
+    find_replaced_folders,
+    job_status,
+    queue_of,
+    read_run,
+)
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.secrets.declared import run_redactor
 from tokenmill.operations import cost
@@ -101,22 +108,21 @@ def add_curves(job: dict[str, Any]) -> dict[str, Any]:
 def _collect_jobs(run_url: str) -> dict[str, Any]:
     run = read_run(run_url)
     now = time.time()
-    prices, driven = cost.prices_of(run_url), driver_of(run_url) is not None
+    driven = driver_of(run_url) is not None
     queue = queue_of(run_url)
-    jobs, timeline, trackers = [], [], {}
+    trackers = _make_trackers(run_url, run["jobs"])
+    jobs, timeline = [], []
     for row in run["jobs"]:
-        folder = JobFolder(storage.join(run_url, row["folder"]))
-        status = job_status(folder, driven=driven, queue=queue)
-        tracker = trackers[row["name"]] = cost.UsageTracker(folder, prices)
-        attempts = mark_lost(folder, _read_attempts(tracker, alive=bool(status.running)), driven=driven)
-        job = _job(folder, status, attempts, tracker.usage)
+        tracker = trackers[row["name"]]
+        status = job_status(tracker.folder, driven=driven, queue=queue)
+        records = _read_attempts(tracker, alive=bool(status.running))
+        attempts = mark_lost(tracker.folder, records, driven=driven)
+        job = _job(tracker.folder, status, attempts, tracker.usage)
         job["parents"] = [*row["parents"], *_recipe_inputs(job, run["recipe"]["inputs"])]
         jobs.append(job)
         timeline.append({"name": status.name, "state": status.state, **_spans(attempts, status.state, now)})
     first = min((start for row in timeline for start, _ in row["spans"]), default=run["created"])
-    for row in timeline:
-        row["spans"] = [[start - first, end - first] for start, end in row["spans"]]
-        row["failed"] = [moment - first for moment in row["failed"]]
+    _shift_timeline(timeline, first)
     counters, read = Counters(), {name for job in jobs for name in job["parents"]}
     for job in jobs:
         job["is_swept"] = job["name"] in (run.get("sweep") or {}).get("jobs", ())
@@ -148,6 +154,20 @@ def _collect_jobs(run_url: str) -> dict[str, Any]:
         **({"budget": with_times(budget, timeline)} if (budget := run["recipe"].get("budget")) else {}),
         **({"sweep": sweep} if sweep else {}),
     }
+
+
+def _make_trackers(run_url: str, rows: Sequence[Mapping[str, Any]]) -> dict[str, cost.UsageTracker]:
+    prices = cost.prices_of(run_url)
+    replaced = find_replaced_folders(run_url)
+    folders = {row["name"]: JobFolder(storage.join(run_url, row["folder"])) for row in rows}
+    return {name: cost.UsageTracker(each, prices, replaced.get(name, ())) for name, each in folders.items()}
+
+
+def _shift_timeline(timeline: Sequence[dict[str, Any]], first: float) -> None:
+    """Let the times of a timeline count from its first start."""
+    for row in timeline:
+        row["spans"] = [[start - first, end - first] for start, end in row["spans"]]
+        row["failed"] = [moment - first for moment in row["failed"]]
 
 
 def _read_attempts(tracker: cost.UsageTracker, *, alive: bool) -> list[dict[str, Any]]:

@@ -17,7 +17,14 @@ from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.leases import Observer
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.record.files import has_manifest
-from tokenmill.executors.run_state import JobStatus, driver_of, job_status, queue_of, read_run
+from tokenmill.executors.run_state import (
+    JobStatus,
+    driver_of,
+    find_replaced_folders,
+    job_status,
+    queue_of,
+    read_run,
+)
 from tokenmill.executors.submissions import QueueAnswer
 from tokenmill.operations.cost import Usage, UsageTracker, prices_of
 from tokenmill.operations.goodput import AttemptHistory, TrainingView
@@ -107,12 +114,9 @@ class Watcher:
         known = {status.folder: status for status in statuses or ()}
         views = []
         run = read_run(self._run_url)
+        self._watch_new_jobs(run["jobs"])
         for row in run["jobs"]:
             url = storage.join(self._run_url, row["folder"])
-            if url not in self._jobs:
-                folder = JobFolder(url)
-                tracker = self.trackers[row["name"]] = UsageTracker(folder, self._prices)
-                self._jobs[url] = _JobWatch(folder, tracker, self._clock)
             job = self._jobs[url]
             status = known.get(url) or job.status(driven=driven, queue=self.queue)
             views.append(job.view(status, tuple(row["parents"])))
@@ -121,6 +125,14 @@ class Watcher:
         if budget := run["recipe"].get("budget"):
             return _with_budget(views, budget)
         return self._with_plan(views)
+
+    def _watch_new_jobs(self, rows: Sequence[Mapping[str, Any]]) -> None:
+        urls = {row["name"]: storage.join(self._run_url, row["folder"]) for row in rows}
+        new = {name: JobFolder(url) for name, url in urls.items() if url not in self._jobs}
+        replaced = find_replaced_folders(self._run_url) if new else {}
+        for name, folder in new.items():
+            self.trackers[name] = UsageTracker(folder, self._prices, replaced.get(name, ()))
+            self._jobs[urls[name]] = _JobWatch(folder, self.trackers[name], self._clock)
 
     def _with_plan(self, views: Sequence[JobView]) -> list[JobView]:
         """Give the jobs that wait their estimates, which are read again only when other jobs wait."""

@@ -31,7 +31,7 @@ def make_bill(
     """
     if not records.submissions:
         return None
-    held = _count_held_seconds(trackers.values())
+    held = _count_held_seconds(each for own in trackers.values() for each in (own, *own.replaced))
     groups = _group_jobs(records.submissions.values(), list(trackers))
     charges: dict[tuple[str, ...], _Charges] = {group: [] for group in (*groups.values(), ())}
     estimated = set()

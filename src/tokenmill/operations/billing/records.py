@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, field, replace
 from tokenmill import storage
 from tokenmill.errors import SubmissionError, TokenmillError
 from tokenmill.executors.backends.queues import accounting_access
-from tokenmill.executors.run_state import folders_of
+from tokenmill.executors.run_state import find_replaced_folders, folders_of
 from tokenmill.executors.sites.billing import QUOTE_JSON, AccountedJobs, Quote
 from tokenmill.executors.submissions import STATUS_SECONDS, Submission, controllers_of, submissions_of
 from tokenmill.object_store.names import MANIFEST_JSON
@@ -91,9 +91,11 @@ def read_records(run_url: str) -> BillingRecords:
 
 
 def _list_submissions(run_url: str) -> Iterator[tuple[Submission, tuple[str, ...], str]]:
-    for name, folder in folders_of(run_url).items():
-        for each in submissions_of([folder]):
-            yield each, (name,), folder.at("submissions", each.token)
+    replaced = find_replaced_folders(run_url)
+    for name, current in folders_of(run_url).items():
+        for folder in (*replaced.get(name, ()), current):
+            for each in submissions_of([folder]):
+                yield each, (name,), folder.at("submissions", each.token)
     for each in controllers_of(run_url):
         yield each, (), storage.join(run_url, "controllers", each.token)
 
