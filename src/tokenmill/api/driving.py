@@ -42,7 +42,7 @@ from tokenmill.api.saved_command import SavedCommand, describe_command, save_com
 from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import FixScope, JobError, StorageError
 from tokenmill.executors import secrets, worker
-from tokenmill.executors.backends.capabilities import FreezesCode, HasSite
+from tokenmill.executors.backends.capabilities import CountsNodes, FreezesCode, HasSite
 from tokenmill.executors.backends.torchrun import TorchrunExecutor
 from tokenmill.executors.control.controller import check_kind, hand_over, leave_gate
 from tokenmill.executors.control.driver import run_recipe
@@ -227,9 +227,11 @@ def _warn_of_stale_modules(recipe: Recipe) -> None:
 
 
 def warn_of_fabric_settings(recipe: Recipe, run_dir: str, executor: Executor) -> None:
-    """Name the settings of NCCL and libfabric, of this shell or of the run's last, that jobs will not get."""
+    """Name the settings of NCCL and libfabric, that jobs will not get, or that force them onto TCP."""
     if isinstance(executor, HasSite):
         fabric_settings.warn_of_left_out(recipe, executor.site, is_queued=executor.queues)
+    if isinstance(executor, CountsNodes):
+        fabric_settings.warn_of_sockets(recipe, site_of(executor), executor.count_nodes)
     fabric_settings.warn_of_lost(run_dir, site_of(executor))
 
 

@@ -23,7 +23,7 @@ from tokenmill.api.placement import site_of
 from tokenmill.api.tracking import with_tracking
 from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import MissingExtraError
-from tokenmill.executors.backends.capabilities import DescribesQueue
+from tokenmill.executors.backends.capabilities import CountsNodes, DescribesQueue
 from tokenmill.executors.control.partners import find_partner_refusal
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.inputs.task_limit import describe_reading_times, describe_task_limits
@@ -31,6 +31,7 @@ from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import problem_text
 from tokenmill.executors.planning.shortages import describe_memory_shortages
+from tokenmill.executors.sites.fabric_settings import warn_of_sockets
 from tokenmill.html import units
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.summary import summarize_plan
@@ -134,7 +135,7 @@ def show_plan(
         ConfigError: a job cannot run with its parallel layout.
     """
     view = view or PlanView()
-    with_tracking(recipe, site_of(executor), run_dir, view.warn)  # for its checks
+    _check_settings(recipe, run_dir, executor, view)
     previews = preview_recipe(recipe, run_dir, executor)
     skipped = {preview.name for preview in previews if preview.state == "complete"}
     predicted = estimate_jobs(recipe, hardware, skipped, run_dir)
@@ -184,6 +185,13 @@ def _print_sweep_and_budget(recipe: Recipe) -> None:
         print(f"\n{recipe.sweep.describe([job.name for job in recipe.jobs])}")
     if recipe.budget:
         print_budget(asdict(recipe.budget))
+
+
+def _check_settings(recipe: Recipe, run_dir: str, executor: Executor, view: PlanView) -> None:
+    """Check the settings of the trackers and of the network."""
+    with_tracking(recipe, site_of(executor), run_dir, view.warn)
+    if isinstance(executor, CountsNodes):
+        warn_of_sockets(recipe, site_of(executor), executor.count_nodes)
 
 
 def _find_other_stops(

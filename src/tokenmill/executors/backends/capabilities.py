@@ -109,6 +109,14 @@ class HasLimitPolicy(Protocol):
 
 
 @runtime_checkable
+class CountsNodes(Protocol):
+    """An executor that knows before a launch how it will spread a gang."""
+
+    def count_nodes(self, job: Job) -> int:
+        """Return the nodes on which a gang's ranks will run at least; 0 if that is unknown."""
+
+
+@runtime_checkable
 class HasSite(Protocol):
     """An executor with a site's file, whose prices, secrets and notification targets apply to its runs."""
 

@@ -7,10 +7,12 @@ A run records only which settings it had, so that a command in another shell can
 
 import glob
 import re
+from collections.abc import Callable
 
 from tokenmill import storage
 from tokenmill.environment import user_variable, variable, variables
 from tokenmill.executors import secrets
+from tokenmill.executors.gangs.nccl_log import NcclTransport
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.submissions import warn_once
@@ -27,6 +29,8 @@ _LIBRARY_PATH = "LD_LIBRARY_PATH"
 """Every job gets it (``worker.environment``). In ``Site.environment`` it would also replace an image's."""
 _LIBRARIES = ("libnccl", "librccl", "libfabric")
 _RECORD = "fabric.json"
+_COMMAND = re.compile(r"\s*(export|unset)\s+([^#&|]*)")
+_ASSIGNMENT = re.compile(r"""(\w+)(?:=(?:"([^"]*)"|'([^']*)'|(\S*)))?""")
 
 
 def list_passed_settings(site: Site) -> list[str]:
@@ -86,6 +90,51 @@ def _warn_of_unexported(site: Site) -> None:
     dropped = [name for name in site.environment if _SETTING.fullmatch(name) and name not in exported]
     if dropped and "ALL" not in exported:
         warn_once(f"the site's flag `export` leaves {', '.join(dropped)} out of the jobs; add them to it")
+
+
+def warn_of_sockets(recipe: Recipe, site: Site, count_nodes: Callable[[Job], int]) -> None:
+    """Name a setting that makes NCCL use TCP between the nodes of a gang with GPUs."""
+    for job in _list_nccl_jobs(recipe):
+        setting = _find_socket_setting(site.for_job(job.resources)) if job.layout == "gang" else ""
+        if setting and count_nodes(job) > 1:
+            warn_once(
+                f"job {job.name} runs on several nodes, and {setting} makes NCCL use TCP sockets between "
+                "them, which can be many times slower. Remove it, unless the nodes have only Ethernet"
+            )
+
+
+def _find_socket_setting(site: Site) -> str:
+    """Return the setting that leaves NCCL only sockets, with its origin; empty if there is none."""
+    names = ("NCCL_NET", "FI_PROVIDER", "NCCL_IB_DISABLE")
+    found = {name: _read_setting(site, name) for name in names}
+    network = found["NCCL_NET"][0].lower()
+    providers = [each for each in found["FI_PROVIDER"][0].lower().split(",") if each]
+    has_only_sockets = all(NcclTransport(provider=each).uses_sockets for each in providers)
+    if network == "socket":
+        name = "NCCL_NET"
+    elif providers and has_only_sockets and not network.startswith("ib"):
+        name = "FI_PROVIDER"
+    elif found["NCCL_IB_DISABLE"][0] == "1" and not network and not providers:  # else a plugin takes over
+        name = "NCCL_IB_DISABLE"
+    else:
+        return ""
+    value, origin = found[name]
+    return f"{name}={value} of {origin}"
+
+
+def _read_setting(site: Site, name: str) -> tuple[str, str]:
+    """Return the value that a job gets, and its origin; what a module or a sourced file sets is not seen."""
+    if name in site.variables:
+        return site.variables[name], f"`variables` in site {site.name}"
+    exported = {word.partition("=")[0] for word in str(site.flags.get("export") or "ALL").split(",")}
+    found = (user_variable(name) if exported & {"ALL", name} else ""), "your shell"
+    for command in re.split(r"\n|;\s", "\n".join(site.setup)):
+        if (match := _COMMAND.match(command)) is None:
+            continue
+        for word in _ASSIGNMENT.finditer(match[2]):
+            if word[1] == name and (match[1] == "unset" or "=" in word[0]):
+                found = word[2] or word[3] or word[4] or "", f"`setup` in site {site.name}"
+    return found
 
 
 def _describe_shell() -> list[str]:

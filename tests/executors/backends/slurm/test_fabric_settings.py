@@ -3,8 +3,12 @@
 import os
 
 import pytest
+from sharing_jobs import make_job, make_recipe
 
+from tokenmill.api.options import Output
+from tokenmill.api.plan_view import show_plan
 from tokenmill.executors.backends.slurm import client
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.script import exported, header_line, passed_variables
 from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.sites import fabric_settings
@@ -80,3 +84,36 @@ def test_a_resume_in_another_shell_names_what_it_lacks(tmp_path, warnings):
     fabric_settings.warn_of_lost(str(tmp_path), Site(name="s", variables={"NCCL_NET": "IB"}))
     [text] = warnings
     assert f"without them: NCCL_IB_HCA, {tmp_path} in LD_LIBRARY_PATH." in text
+
+
+@pytest.mark.parametrize(
+    ("shell", "values", "named"),
+    [
+        ({"NCCL_NET": "Socket"}, {}, "NCCL_NET=Socket of your shell"),
+        ({}, {"variables": {"NCCL_IB_DISABLE": "1"}}, "NCCL_IB_DISABLE=1 of `variables` in site s"),
+        ({}, {"setup": ("true; export A=1 FI_PROVIDER='tcp;ofi_rxm'",)}, "tcp;ofi_rxm of `setup` in site s"),
+        ({"NCCL_NET": "Socket"}, {"variables": {"NCCL_NET": "IB"}}, ""),
+        ({"NCCL_NET": "Socket"}, {"setup": ("unset NCCL_NET",)}, ""),
+        ({"NCCL_NET": "Socket"}, {"flags": {"export": "PATH"}}, ""),
+        ({"NCCL_IB_DISABLE": "1", "FI_PROVIDER": "cxi"}, {}, ""),
+        ({"NCCL_IB_DISABLE": "0", "FI_PROVIDER": "^tcp"}, {}, ""),
+    ],
+)
+def test_a_setting_that_leaves_only_sockets_is_named(shell, values, named, warnings):
+    os.environ.clear()
+    os.environ.update(shell)
+    site = Site(name="s", **values)
+    fabric_settings.warn_of_sockets(gang(), site, lambda job: 1)
+    fabric_settings.warn_of_sockets(gang(gpus=0), site, lambda job: 2)
+    assert not warnings
+    fabric_settings.warn_of_sockets(gang(), site, lambda job: 2)
+    assert [named in text for text in warnings] == ([True] if named else [])
+
+
+@pytest.mark.parametrize(("gpus_per_node", "num_warnings"), [(8, 1), (16, 0)])
+def test_the_plan_warns_of_sockets_between_nodes(gpus_per_node, num_warnings, warnings, tmp_path):
+    os.environ.update(NCCL_NET="Socket", PATH=str(tmp_path))
+    recipe = make_recipe(make_job(tmp_path, "train", ranks=16, resources={"gpus": 1}))
+    executor = SlurmExecutor(Site(name="s", gpus_per_node=gpus_per_node), only_look=True)
+    show_plan(Output(quiet=True), recipe, str(tmp_path / "run"), executor)
+    assert len(warnings) == num_warnings

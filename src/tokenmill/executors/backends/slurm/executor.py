@@ -129,6 +129,10 @@ class SlurmExecutor(SlurmQueue):
         """As ``ChecksRequests.check_requests``."""
         return check_time_limits(jobs, self.site)
 
+    def count_nodes(self, job: Job) -> int:
+        """As ``CountsNodes.count_nodes``."""
+        return self.limit_policy.count_nodes(job)
+
     def obstacle(self, launch: Launch) -> Obstacle | None:
         """As ``Scheduler.obstacle``."""
         jobs = self.last_queue.jobs(launch.token) or []

@@ -32,6 +32,7 @@ from tokenmill.executors.backends.slurm.policy.requests import (
 )
 from tokenmill.executors.backends.slurm.policy.shortening import JobShortener
 from tokenmill.executors.backends.slurm.script import LaunchChunk
+from tokenmill.executors.backends.slurm.shape import count_needed_nodes
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import Launch
@@ -111,6 +112,15 @@ class RunPolicy:
         """As ``LimitPolicy.choose_cores``."""
         with on_cluster(find_route(job, self._site)):
             return choose_cores(job, self._site, self._facts())
+
+    def count_nodes(self, job: Job) -> int:
+        """As ``CountsNodes.count_nodes``."""
+        asked = job.resources
+        if len(asked.parts) > 1:
+            return len(asked.parts)
+        with on_cluster(find_route(job, self._site)), contextlib.suppress(SubmissionError):
+            return count_needed_nodes(asked, self._site, self._facts()) - asked.spare_nodes
+        return 0
 
     def should_check_hours(self, jobs: Sequence[Job]) -> bool:
         """As ``LimitPolicy.should_check_hours``."""

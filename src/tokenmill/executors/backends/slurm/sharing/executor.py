@@ -78,6 +78,10 @@ class AllocationExecutor:
         """Never none, since ``fit`` decides which job waits."""
         return self.site.max_tasks
 
+    def count_nodes(self, job: Job) -> int:
+        """As ``CountsNodes.count_nodes``."""
+        return 0 if self._only_look else len(self._place(job, 1, [], []))
+
     def fit(self, launch: Launch) -> Launch:
         """As ``FitsLaunches.fit``.
 
