@@ -109,6 +109,14 @@ class HasLimitPolicy(Protocol):
 
 
 @runtime_checkable
+class DividesCores(Protocol):
+    """An executor that has its nodes already, and divides their cores among the jobs."""
+
+    def choose_cores(self, job: Job, partners: Sequence[Job]) -> int:
+        """As ``LimitPolicy.choose_cores``; the ``partners`` must run at the same time."""
+
+
+@runtime_checkable
 class CountsNodes(Protocol):
     """An executor that knows before a launch how it will spread a gang."""
 

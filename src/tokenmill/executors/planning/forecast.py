@@ -1,9 +1,9 @@
 """Expected input, shards and output of every job, also of those whose parents have not run yet."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from tokenmill.executors.backends.capabilities import HasLimitPolicy
+from tokenmill.executors.backends.capabilities import DividesCores, HasLimitPolicy
 from tokenmill.executors.graph import Node
 from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import Executor, PacksWorkers, Scheduler
@@ -127,10 +127,15 @@ def bound_resources(job: Job, scheduler: Scheduler) -> Resources:
     return scheduler.bounded(job.resources)
 
 
-def granted_resources(job: Job, size: JobSize, executor: Executor) -> Resources:
-    """Return a job's resources with the cores, time and memory that it needs, within the cluster's limits."""
+def granted_resources(job: Job, size: JobSize, executor: Executor, partners: Sequence[Job] = ()) -> Resources:
+    """Return a job's resources with the cores, time and memory that it needs, within the cluster's limits.
+
+    Its ``partners`` are the trainer or the samplers that must run at the same time.
+    """
     if "cpus" in job.sized and isinstance(executor, HasLimitPolicy):
         job = replace(job, resources=replace(job.resources, cpus=executor.limit_policy.choose_cores(job)))
+    elif "cpus" in job.sized and isinstance(executor, DividesCores):
+        job = replace(job, resources=replace(job.resources, cpus=executor.choose_cores(job, partners)))
     own = job.resources
     wanted = sized_resources(
         job, size.input_bytes, size.num_shards, num_tasks_of(job, size.num_shards, executor)

@@ -38,7 +38,12 @@ class LaunchSizer:
         node = self._nodes[name]
         if not node.job.sized:
             return node.job
-        job = replace(node.job, resources=granted_resources(node.job, self._size_of(name), self._executor))
+        partners = []
+        if "cpus" in node.job.sized:
+            names = find_partners([each.job for each in self._nodes.values()], {name})
+            partners = [each.job for other, each in self._nodes.items() if other in names]
+        resources = granted_resources(node.job, self._size_of(name), self._executor, partners)
+        job = replace(node.job, resources=resources)
         if job.resources != node.folder.job.resources:
             node.folder.write_job(job, node.identity, node.sources)
         return job

@@ -30,6 +30,8 @@ from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch
+from tokenmill.executors.planning.forecast import Forecast
+from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.operations.cancel import cancel
 from tokenmill.values import plain
 
@@ -362,3 +364,27 @@ def test_a_trainer_without_room_for_a_sampler_is_refused(allocate, tmp_path):
     errors = allocate(make_job(tmp_path, "t", ranks=4), make_job(tmp_path, "s", trainer="t")).communicate()[1]
     assert "the allocation is too small" in errors
     assert not list(tmp_path.glob("?-?"))
+
+
+@pytest.mark.parametrize(
+    ("cores", "sampler", "expected"),
+    [
+        (64, {"gpus": 1}, (4, 4)),
+        (12, {"gpus": 1}, (3, 3)),
+        (16, {"gpus": 1, "cpus": 4}, (4, 4)),
+        (16, {"cpus": 4}, (2, 4)),
+    ],
+)
+def test_jobs_with_gpus_get_their_share_of_the_cores(cores, sampler, expected, tmp_path):
+    trainer = replace(make_job(tmp_path, "t", ranks=2, resources={"gpus": 1}), sized=("cpus",))
+    partner = make_job(tmp_path, "s", count=2, resources=sampler, trainer="t")
+    partner = replace(partner, sized=() if "cpus" in sampler else ("cpus",))
+    executor = AllocationExecutor()
+    executor.held = SimpleNamespace(nodes={"n1": NodeSize(cores, 10**10, 4)})
+    nodes = lay_out(make_recipe(trainer, partner), str(tmp_path / "run"))
+    for node in nodes.values():
+        node.folder.write_job(node.job, node.identity, node.sources)
+    sizer = LaunchSizer(nodes, executor, Forecast(nodes).size)
+    placed = [sizer.place(name) for name in "ts"]
+    assert tuple(job.resources.cpus for job in placed) == expected
+    executor._check_size(placed)

@@ -11,6 +11,7 @@ from functools import cached_property
 
 from tokenmill import storage
 from tokenmill.errors import JobError, SubmissionError
+from tokenmill.executors.backends.gpus import CORES_PER_GPU
 from tokenmill.executors.backends.slurm.client import check_programs
 from tokenmill.executors.backends.slurm.executor import check_folder
 from tokenmill.executors.backends.slurm.sharing.held import HeldAllocation
@@ -77,6 +78,15 @@ class AllocationExecutor:
     def free_slots(self) -> int:
         """Never none, since ``fit`` decides which job waits."""
         return self.site.max_tasks
+
+    def choose_cores(self, job: Job, partners: Sequence[Job]) -> int:
+        """Return ``CORES_PER_GPU`` for each GPU of a task, or a GPU's share of its node if that is less."""
+        per_gpu = CORES_PER_GPU
+        for size in () if self._only_look else self.held.nodes.values():
+            if size.gpus:
+                reserved = sum(_count_reserved(each, size.cores // size.gpus) for each in partners)
+                per_gpu = min(per_gpu, (size.cores - reserved) // size.gpus)
+        return max(1, per_gpu * job.resources.gpus)
 
     def count_nodes(self, job: Job) -> int:
         """As ``CountsNodes.count_nodes``."""
@@ -252,6 +262,15 @@ class AllocationExecutor:
 
 def _count(shares: Sequence[NodeShare]) -> int:
     return sum(share.num_tasks for share in shares)
+
+
+def _count_reserved(job: Job, cores_per_gpu: int) -> int:
+    """Return the cores to leave to a trainer or a sampler; none if it keeps to the share of its own GPUs."""
+    asked = job.resources
+    if "cpus" in job.sized or max(1, asked.cpus) <= cores_per_gpu * asked.gpus:
+        return 0
+    num_tasks = asked.tasks if job.layout == "gang" else asked.tasks_for(job.sharding.count or asked.tasks)
+    return max(1, num_tasks) * max(1, asked.cpus)
 
 
 def _describe_tasks(job: Job) -> str:
