@@ -205,7 +205,7 @@ class JobError(TokenmillError):
 
 
 class GpuMemoryError(TokenmillError):
-    """A GPU ran out of memory, and the job has recorded smaller options for its next attempt."""
+    """A GPU ran out of memory, and the job has recorded how its next attempt takes less."""
 
 
 class NodeError(TokenmillError):

@@ -9,15 +9,17 @@ from unittest import mock
 import pytest
 import torch
 from first_step_ranks import check, check_layout, faulty_swiglu, train_checked, train_until_the_search
+from lib.alignment_jobs import task_of
 from lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, gpu_paths, make_learner
 from lib.ranks import pool, succeeded
 from nccl_programs import under_nccl
 from training_programs import MODEL, changed, one_world
 from training_runs import files, metrics, one
 
+from tokenmill.errors import GpuMemoryError
 from tokenmill.kernels import swiglu
 from tokenmill.kernels.checking import verdicts
-from tokenmill.kernels.checking.failed_passes import spare_next_attempt
+from tokenmill.kernels.checking.failed_passes import find_memory_error, spare_next_attempt
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, is_on, off_now, turned_off
 from tokenmill.kernels.checking.search import find_faulty
 from tokenmill.kernels.checking.verdicts import forcing_checks, read_verdicts, verdicts_url
@@ -282,6 +284,20 @@ def test_a_verdict_holds_only_for_its_gpu_software_layout_and_options(monkeypatc
     monkeypatch.setattr(torch, "__version__", "9.0")
     assert urls[0] == urls[1]
     assert len({*urls, url()}) == 5
+
+
+@pytest.mark.parametrize(
+    "error", [torch.OutOfMemoryError(), RuntimeError("Triton Error [CUDA]: out of memory")]
+)
+@pytest.mark.parametrize(("number", "lowers_budget"), [(1, False), (2, True), (7, False)])
+def test_only_the_configured_pass_lowers_the_memory_budget(error, number, lowers_budget, tmp_path):
+    checks = job.JobCheck(task_of(tmp_path, {}), one_world().everyone, [], lambda *_: True)
+    checks._everyone = mock.Mock(size=2, rank=1)
+    checks._num_passes = number - 1
+    with pytest.raises((RuntimeError, GpuMemoryError)) as caught, checks._watching_pass("training"):
+        raise error
+    assert (find_memory_error(caught.value) is not None) == lowers_budget
+    assert "training" in stored(tmp_path)
 
 
 @pytest.mark.parametrize(

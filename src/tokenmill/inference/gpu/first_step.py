@@ -20,6 +20,7 @@ from tokenmill.kernels.checking.failed_passes import (
     describe_error,
     find_memory_error,
     is_sticky,
+    raise_if_only_the_check_ran_out,
     spare_next_attempt,
 )
 from tokenmill.kernels.checking.fast_paths import (
@@ -120,6 +121,7 @@ def _advise(url: str, rank: int, error: Exception, num_passes: int) -> None:
         return
     if url:
         spare_next_attempt(url, _SUBJECT, error, rank=rank, num_passes=num_passes)
+        raise_if_only_the_check_ran_out(error, num_passes=num_passes)
     if in_plain_mode() or is_out_of_memory:
         advice = f"to leave it out, use {'check_first_step: false' if url else '--no-check-first-step'}"
     else:

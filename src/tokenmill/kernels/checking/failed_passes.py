@@ -4,6 +4,7 @@ import re
 
 import torch
 
+from tokenmill.errors import GpuMemoryError
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, in_plain_mode
 from tokenmill.kernels.checking.search import find_suspect
 from tokenmill.kernels.checking.verdicts import CheckVerdict, write_verdict
@@ -31,6 +32,23 @@ def find_memory_error(error: BaseException | None) -> BaseException | None:
             break
         error = error.__cause__
     return error
+
+
+def raise_if_only_the_check_ran_out(error: Exception, *, num_passes: int) -> None:
+    """Replace a lack of memory in a pass that the job itself never runs, so that its budget stays.
+
+    Only the second pass runs as configured. The others are in plain mode, or search with fast paths off.
+
+    Raises:
+        GpuMemoryError: it has no cause, since a job takes smaller options for any error with such a cause.
+    """
+    if num_passes != _PASSES_IF_EQUAL and (cause := find_memory_error(error)):
+        raise GpuMemoryError(
+            "the GPU ran out of memory while fast paths were turned off for a comparison",
+            where=f"pass {num_passes} of the first-step check",
+            got=str(cause),
+            fix="none is needed: the next attempt does not repeat the check",
+        ) from None
 
 
 def is_sticky(error: Exception) -> bool:

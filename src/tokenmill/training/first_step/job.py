@@ -8,9 +8,13 @@ from typing import Any
 
 import torch
 
-from tokenmill.errors import GpuMemoryError, TokenmillError
+from tokenmill.errors import TokenmillError
 from tokenmill.executors.job import Task
-from tokenmill.kernels.checking.failed_passes import find_memory_error, spare_next_attempt
+from tokenmill.kernels.checking.failed_passes import (
+    find_memory_error,
+    raise_if_only_the_check_ran_out,
+    spare_next_attempt,
+)
 from tokenmill.kernels.checking.fast_paths import in_plain_mode, turn_off
 from tokenmill.kernels.checking.verdicts import (
     CheckVerdict,
@@ -123,12 +127,5 @@ class JobCheck:
             )
             if not (in_plain_mode() or find_memory_error(error)):
                 error.add_note(f"To rule out all fast paths, set the option plain of {self._task.job.name}.")
-            if isinstance(error, torch.OutOfMemoryError) and in_plain_mode():
-                # Without a cause, so that the job does not take smaller options for a pass that no step has.
-                raise GpuMemoryError(
-                    "the GPU ran out of memory in plain mode",
-                    where=name,
-                    got=str(error),
-                    fix="none is needed: the next attempt leaves out the check",
-                ) from None
+            raise_if_only_the_check_ran_out(error, num_passes=self._num_passes)
             raise
