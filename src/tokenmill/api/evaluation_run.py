@@ -24,6 +24,7 @@ from tokenmill.executors.inputs.other_runs import results_of
 from tokenmill.executors.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
 from tokenmill.executors.record.files import is_run
 from tokenmill.executors.run_state import folders_of, refuse_swept
+from tokenmill.inference.unfinished_runs import refuse_unfinished_training
 from tokenmill.models.by_name import fetch_model
 from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
@@ -257,6 +258,8 @@ def _last(run: str, port: str, fix: str) -> str:
     """``RUN:job.port`` of the last complete job of a run that has the port."""
     results = results_of(folders_of(storage.absolute(run)).values())
     if not (found := [result for result in results if result.endswith(f".{port}")]):
+        if port == "checkpoint":
+            refuse_unfinished_training(run, run)
         raise InputError(f"the run has no {port}", where=run, expected="a complete job with one", fix=fix)
     refuse_swept(storage.absolute(run), found[-1].partition(".")[0], port)
     return f"{run}:{found[-1]}"

@@ -1,6 +1,7 @@
 """Inference: log-likelihood scoring and text generation.
 
     loading        checkpoint, HF folder or GGUF ─▶ stored_weights ─▶ engine; memory_check, configs
+                   unfinished_runs: the error for a training that has no result yet
     scoring        engine.loglikelihood ─▶ requests ─▶ packed_rows, prefix ─▶ stage (one rank's layers)
     generation/    continuous batching, KV cache, sampling; its front is engine.texts (by engine_protocol)
     speculative/   speculative decoding

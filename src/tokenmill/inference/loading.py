@@ -26,6 +26,7 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
 from tokenmill.inference.memory_check import check_memory
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part, packed_gguf_model, whole_tensors
+from tokenmill.inference.unfinished_runs import refuse_unfinished_training
 from tokenmill.kernels.cpu.panel_products import has_panel_kernels
 from tokenmill.models.by_name import fetch_model
 from tokenmill.models.gguf.reader import GgufModel
@@ -217,11 +218,15 @@ def _results(run: str, port: str, place: str, job: str = "") -> list[str]:
         last = name if paths else last
     if not job:
         refuse_swept(run, last, port)
+    if not folders and port == "checkpoint":
+        refuse_unfinished_training(run, place, job)
     if not folders:
         raise InputError(
             f"the run has no {port} yet",
             where=place,
-            expected=f"a complete job that writes one{f', not {job}' if job else ''}",
+            expected=f"the job {job} to be complete, and to write one"
+            if job
+            else "a complete job that writes one",
             fix=f"tokenmill status {run}",
         )
     return folders
