@@ -30,7 +30,7 @@ def recipe(**config: Any) -> Recipe:
         ({"schedule": {"peak": 0.2}}, "(schedule.peak was 0.1, is 0.2): it begins anew"),
         (
             {"a": 1, "b": 2, "c": 3, "d": 4},
-            "(a was None, is 1, b was None, is 2, c was None, is 3 and 1 more)",
+            "(a was not set, is 1, b was not set, is 2, c was not set, is 3 and 1 more)",
         ),
     ],
 )
@@ -50,7 +50,7 @@ def test_a_changed_config_is_reported_once(tmp_path: Path, config: dict[str, Any
 @pytest.mark.parametrize(
     ("values", "change"),
     [
-        ({"inputs": {"order": "text"}}, "inputs.order was None, is text"),
+        ({"inputs": {"order": "text"}}, "inputs.order was not set, is text"),
         ({"sharding": Sharding(target_bytes=5)}, "sharding.target_bytes was 64000000, is 5"),
     ],
 )
@@ -74,3 +74,9 @@ def test_a_custom_job_may_give_any_type_to_familiar_options(tmp_path, monkeypatc
     for values in ({}, {"num_steps": 5}, dict.fromkeys(names, 5)):
         tokenmill.run(file, tmp_path / "run", {"jobs.work.config": values}, executor="local")
     assert len(list(tmp_path.glob("run/jobs/*/manifest.json"))) == 3
+
+
+def test_an_option_that_is_left_out_again_is_not_set(tmp_path):
+    old, url = recipe(plain=True), str(tmp_path)
+    write_run(old, url, lay_out(old, url))
+    assert "(plain was True, is not set)" in changed_jobs(recipe(), url)[0]

@@ -50,3 +50,8 @@ def test_attempts_with_earlier_options_count_as_task_time(replaced, tmp_path):
     assert collect(str(tmp_path))["jobs"][0]["usage"]["task_seconds"] == 20
     Path(replaced.at("manifest.json")).write_text("{}")
     assert Watcher(str(tmp_path)).poll()[0].usage.task_seconds == 10, "a complete result stands for itself"
+
+
+def test_a_job_that_has_not_begun_has_no_shards_yet(tmp_path):
+    make_job(tmp_path)
+    assert "the job has no shards yet" in invoke("logs", tmp_path, "train/0").stderr

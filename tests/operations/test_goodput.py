@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 
 from tokenmill import cli, storage
 from tokenmill.executors.events import Event, record_event
+from tokenmill.executors.run_state import job_status
 from tokenmill.operations import cost
 from tokenmill.operations.goodput import AttemptHistory, summarize
 from tokenmill.operations.report import collect
@@ -195,3 +196,11 @@ def test_of_a_large_gang_only_rank_0_is_read_and_the_usage_is_the_same(tmp_path,
     urls.clear()
     watcher.poll()
     assert not [url for url in urls if "/attempts/" in url or "/status/" in url]
+
+
+def test_status_has_one_step_although_the_line_of_progress_is_older(tmp_path):
+    folder = month(tmp_path)
+    line = {"shard": 0, "text": "step 170 of 1000, loss 2.700", "left_seconds": None}
+    storage.write_atomic(folder.at("now.json"), storage.dump_json(line))
+    [view] = Watcher(str(tmp_path)).poll([job_status(folder)])
+    assert (view.status.message, view.training.step) == ("step 180 of 1000, loss 2.5", 180)

@@ -20,6 +20,7 @@ __all__: list[str] = []
 _MAX_VALUE_CHARACTERS = 200
 _MAX_SHOWN = 3
 _NUM_STEPS = "num_steps"
+_NOT_SET = "not set"
 
 
 def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
@@ -31,10 +32,10 @@ def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
     for name, node in lay_out(recipe, storage.absolute(run_dir)).items():
         if name not in before:
             continue
-        changes = find_differences(before[name]["config"], node.job.config)
-        changes |= find_differences(before[name]["inputs"], node.job.inputs, "inputs")
+        changes = find_differences(before[name]["config"], node.job.config, missing=_NOT_SET)
+        changes |= find_differences(before[name]["inputs"], node.job.inputs, "inputs", missing=_NOT_SET)
         changes |= find_differences(
-            {"sample": {}} | before[name]["sharding"], vars(node.job.sharding), "sharding"
+            {"sample": {}} | before[name]["sharding"], vars(node.job.sharding), "sharding", missing=_NOT_SET
         )
         if node.job.layout == "gang":
             changes |= find_differences(

@@ -205,7 +205,14 @@ def find_shard(run_url: str, target: str) -> tuple[str, int | None]:
     folders = folders_of(run_url, job)
     if not slash:
         return job, None
-    num_shards = folders[job].num_shards() or 0 if job else 0
+    num_shards = folders[job].num_shards() if job else None
+    if not num_shards:
+        raise ConfigError(
+            "the job has no shards yet" if num_shards is None else "the job has no shards",
+            where=f"job {job}",
+            got=target,
+            fix=f"tokenmill status {shlex.quote(run_url)}",
+        )
     if not (shard.isdigit() and int(shard) < num_shards):
         raise ConfigError(
             "no such shard",

@@ -34,7 +34,7 @@ from tokenmill.operations.billing.bill import make_bill
 from tokenmill.operations.billing.records import read_records, refresh_records
 from tokenmill.operations.curves.stored import is_curve
 from tokenmill.operations.funnel import funnel_of, reading_of
-from tokenmill.operations.goodput import AttemptHistory
+from tokenmill.operations.goodput import AttemptHistory, update_message
 from tokenmill.operations.job_labels import state_of_run
 from tokenmill.operations.planning.budget import with_times
 from tokenmill.operations.report_page import html_page
@@ -210,7 +210,7 @@ def _job(
     return {
         "name": job.name,
         "state": status.state,
-        "message": status.message,
+        "message": update_message(status, training).message,
         "entry": job.entry,
         "layout": job.layout,
         "identity": folder.record["identity"],

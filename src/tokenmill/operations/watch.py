@@ -27,7 +27,7 @@ from tokenmill.executors.run_state import (
 )
 from tokenmill.executors.submissions import QueueAnswer
 from tokenmill.operations.cost import Usage, UsageTracker, prices_of
-from tokenmill.operations.goodput import AttemptHistory, TrainingView
+from tokenmill.operations.goodput import AttemptHistory, TrainingView, update_message
 from tokenmill.operations.planning.planned_times import read_planned_seconds
 from tokenmill.telemetry import Counters
 
@@ -191,6 +191,8 @@ class _JobWatch:
                 )
             return self._complete
         self._complete = None
+        training = self._history.view(status.state)
+        status = update_message(status, training)
         usage = self._account.poll(alive=bool(status.running))
         alive, silent = self._tasks(status)
         rate = self._rate(status, usage)
@@ -210,7 +212,7 @@ class _JobWatch:
             counters=counters,
             rates=rates if is_active else {},
             words=status.message or self._last_line(),
-            training=self._history.view(status.state),
+            training=training,
             parents=parents,
         )
 
