@@ -12,6 +12,8 @@ from typer.testing import CliRunner
 
 from tokenmill import cli, config, recipes
 from tokenmill.api.estimates import build_request
+from tokenmill.api.placement import PlacementOptions
+from tokenmill.cli.doctor import DoctorOptions, _make_recipe_executor
 from tokenmill.doctor.recipe import job
 from tokenmill.doctor.recipe.planning import plan_checks
 from tokenmill.doctor.recipe.results import RecipeResult, judge_recipe, read_job_result, recipe_table
@@ -141,3 +143,15 @@ def test_a_cluster_that_does_not_show_its_gpus(words, text, fake_slurm, tmp_path
     site.write_text("name: mine\ngpu_partition: gpu\n")
     command = ["doctor", f"--site={site}", f"--run-dir={tmp_path}/run", "--dry-run", *words.split()]
     assert text in CliRunner().invoke(cli.app, command).output
+
+
+@pytest.mark.parametrize("section", ["", "big"])
+def test_no_section_overrides_the_gpus_that_the_user_names(section, tmp_path):
+    site = tmp_path / "site.yaml"
+    site.write_text(
+        "name: mine\ngpu_jobs: {partition: gpu, gpus_per_node: 8}\nsections: {big: {partition: other}}\n"
+    )
+    placement = PlacementOptions(executor="slurm", site=str(site))
+    options = DoctorOptions(gpus_per_node=4, dry_run=True)
+    executor = _make_recipe_executor(options, placement, str(tmp_path / "run"))
+    assert executor.site.for_kind(has_gpus=True, section=section).gpus_per_node == 4

@@ -108,6 +108,7 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
     trial = storage.join(run_dir, f"sbatch-refused-{started:.0f}.txt")
     if site:
         place = site.for_kind(has_gpus=size.has_gpus, section=section)
+        place = replace(place, gpus_per_node=options.gpus_per_node or place.gpus_per_node)
         gang_site = with_trial(
             size.spread(place), SlurmExecutor(site, only_look=options.dry_run).fitted_site, trial
         )
@@ -169,9 +170,15 @@ def _make_recipe_executor(options: DoctorOptions, placement: PlacementOptions, r
     """Return the executor for the gangs of ``--recipe``, whose nodes have the GPUs that the user names."""
     executor = make_executor(placement, run_dir, only_look=options.dry_run)
     if options.gpus_per_node and isinstance(executor, HasSite):
-        site = replace(executor.site, gpus_per_node=options.gpus_per_node)
+        site = _with_gpus_per_node(executor.site, options.gpus_per_node)
         return SlurmExecutor(site, only_look=options.dry_run)
     return executor
+
+
+def _with_gpus_per_node(site: Site, count: int) -> Site:
+    """Return a site whose GPU jobs have this many GPUs on a node, in whichever section they run."""
+    sections = {name: replace(each, gpus_per_node=count) for name, each in site.sections.items()}
+    return replace(site, gpu_jobs=replace(site.gpu_jobs, gpus_per_node=count), sections=sections)
 
 
 def _plan_recipe(options: DoctorOptions, overrides: Sequence[str], own: Recipe) -> CheckPlan | None:
