@@ -1,10 +1,12 @@
 """After a GPU has run out of memory, the next attempt takes less; ``null_gpu memory/`` has the allocator."""
 
+import builtins
 import contextlib
 import itertools
 import re
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -18,10 +20,12 @@ from tokenmill.errors import ConfigError, GpuMemoryError, JobError
 from tokenmill.executors.failures import error_class, grow_resources, quarantine_reason
 from tokenmill.executors.gangs.ending import errors_recorded_by, record_error
 from tokenmill.executors.job import Resources
+from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.nodes.suspects import StepEnd, find_cause
 from tokenmill.models.presets import preset
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.planning import auto_options, out_of_memory
 from tokenmill.training.planning.auto_options import choose_options
 from tokenmill.training.planning.fitting import usable_bytes
 from tokenmill.training.planning.out_of_memory import guarding_memory
@@ -161,3 +165,26 @@ def test_the_restart_costs_no_attempt_node_or_host_memory():
     assert quarantine_reason(records, Resources(max_lost=4)) == "full"
     assert grow_resources(resources, records) == resources
     assert not find_cause(records[:1], StepEnd(nodes=("n1", "n2", "n3"))).nodes
+
+
+def test_the_advice_imports_nothing(attempt, monkeypatch):
+    imported = []
+    load = builtins.__import__
+    translate = out_of_memory._translate
+
+    def note(name, *arguments):
+        imported.append(name)
+        return load(name, *arguments)
+
+    def watch(*arguments):
+        with mock.patch.object(builtins, "__import__", note):
+            return translate(*arguments)
+
+    monkeypatch.setattr(out_of_memory, "_translate", watch)
+    assert any("--set" in attempt(FULL, sharding="parameters", recompute="full").error.fix for _ in range(5))
+    assert not imported
+
+
+def test_the_advice_assumes_the_speeds_of_the_default_hardware_file():
+    speeds = replace(load_hardware("h100"), device_name="", memory_bytes=0, reserved_bytes=0)
+    assert speeds == auto_options._DEFAULT_HARDWARE

@@ -6,6 +6,7 @@ from dataclasses import replace
 from tokenmill import checkpoint
 from tokenmill.errors import FormatError, InputError, StorageError
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import DTYPES, choose_dtype, describe, dtype_name
@@ -23,6 +24,20 @@ from tokenmill.values import build
 __all__ = ["resolve_auto"]
 
 _MAX_FIXES = 2
+_DEFAULT_HARDWARE = Hardware(
+    name="h100",
+    peak_flops={"bfloat16": 989e12, "float16": 989e12, "float32": 67e12, "float64": 34e12},
+    efficiency=0.53,
+    attention_efficiency=0.32,
+    memory_bandwidth=3.35e12,
+    devices_per_node=8,
+    node_bandwidth=360e9,
+    network_bandwidth=40e9,
+    latency_seconds=2e-5,
+    launch_seconds=6e-6,
+)
+"""The speeds of the file ``h100``, which order the fixes of a run that has recorded no hardware. The file is
+not read, since a rank may have no parser for YAML, and nothing may fail before its error is on disk."""
 # The rule of the releases that did not record their choice; ``fitting`` has today's.
 MAX_RESERVED_BYTES = 4_000_000_000
 MAX_RESERVED_SHARE = 0.15
@@ -75,9 +90,7 @@ def choose_options(
 
 def _find_fix(layout: TrainingLayout, task: Task, max_bytes: float) -> str:
     """Return the overrides of the fastest changes with which a layout takes at most so many bytes."""
-    from tokenmill.executors.named_files import load_hardware  # a rank need not have a parser for YAML
-
-    changes = remedies(layout, task.hardware or load_hardware("h100"), max_bytes)[:_MAX_FIXES]
+    changes = remedies(layout, task.hardware or _DEFAULT_HARDWARE, max_bytes)[:_MAX_FIXES]
     fixes = [
         " ".join(f"--set jobs.JOB.config.{each}" for each in change.text.split(", ")) for change in changes
     ]
