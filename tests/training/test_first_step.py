@@ -286,6 +286,16 @@ def test_a_verdict_holds_only_for_its_gpu_software_layout_and_options(monkeypatc
     assert len({*urls, url()}) == 5
 
 
+@pytest.mark.parametrize("name", ["alignment/first_step.py", "alignment/model.py", "inference/engine.py"])
+def test_a_verdict_holds_only_for_the_code_of_its_passes(name, monkeypatch, tmp_path):
+    (tmp_path / name).parent.mkdir()
+    monkeypatch.setattr(verdicts, "__file__", str(tmp_path / "kernels/checking/verdicts.py"))
+    monkeypatch.setattr(verdicts, "_LIBRARIES", ())
+    before = verdicts._describe_software.__wrapped__()
+    (tmp_path / name).write_text("changed = True")
+    assert verdicts._describe_software.__wrapped__() != before
+
+
 @pytest.mark.parametrize(
     "error", [torch.OutOfMemoryError(), RuntimeError("Triton Error [CUDA]: out of memory")]
 )

@@ -24,7 +24,8 @@ from tokenmill.kernels.libraries.checks import is_assumed_passed
 __all__: list[str] = []
 
 _LIBRARIES = ("triton", "fla-core", "flash-attn-3", "flash-attn-4", "torchao")
-_PACKAGES = ("kernels", "parallel", "models", "inference/gpu", "training/first_step")
+_PACKAGES = ("kernels", "parallel", "models", "inference", "training", "alignment")
+"""All packages that run a model; the passes of a check go through many of their modules."""
 _switch = types.SimpleNamespace(is_forced=False)
 
 
