@@ -1,7 +1,7 @@
 """The parts of tools/faults/kernels that need no CUDA build."""
 
 from lib.program import ROOT
-from null_cuda.trials.catalogue import TARGETS, find_kernels
+from null_cuda.trials.catalogue import SETUPS, SOUND_FAMILIES, TARGETS, find_kernels
 
 from tokenmill.kernels.checking.fast_paths import TRITON_PATHS
 
@@ -17,3 +17,11 @@ def test_a_new_kernel_is_found_but_not_its_helper(tmp_path):
     functions = "@jit\ndef helper(): ...", "@tuned(A)\n@triton.jit\ndef add(x): helper()", "def host(): add"
     (tmp_path / "new.py").write_text("\n".join(functions))
     assert find_kernels(tmp_path) == {"new.add": ["x"]}
+
+
+def test_every_number_format_has_sound_runs_in_the_jobs_that_are_made_faulty():
+    sound = {(setup, job) for setups, jobs in SOUND_FAMILIES.values() for setup in setups for job in jobs}
+    on_one_rank = [target for target in TARGETS if SETUPS[target.setup].min_ranks == 1]
+    faulty = {(each.setup, job) for each in on_one_rank if SETUPS[each.setup].options for job in each.jobs}
+    assert faulty == {("FP8", "pretraining"), ("QLoRA", "sft"), ("int4", "serving")}
+    assert faulty <= sound

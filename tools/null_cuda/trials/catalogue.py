@@ -42,6 +42,15 @@ SETUPS: Mapping[str, Setup] = {
     "FP8": Setup(options={"fp8": True}, dtype="bfloat16"),
     "ring": Setup(options={"parallel": {"cp": 2}}, min_ranks=2),
 }
+SOUND_FAMILIES: Mapping[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
+    "dense": (("dense", "soft cap"), JOBS),
+    "expert": (("experts", "odd experts"), JOBS),
+    "recurrent": (("Mamba-2", "DeltaNet"), JOBS),
+    "FP8": (("FP8",), _TRAINING),
+    "QLoRA": (("QLoRA",), ("sft",)),
+    "int4": (("int4",), _SERVING),
+}
+"""Family -> the setups that must raise no alarm with sound kernels, and the jobs that run them."""
 
 
 @dataclass(frozen=True)

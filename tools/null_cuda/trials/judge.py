@@ -17,7 +17,7 @@ from dataclasses import replace
 from lib.known_misses import mark_known_miss
 from lib.program import ROOT, Row, exit_on_sigterm, format_row, new_row, report, work_folder
 from null_cuda import worker
-from null_cuda.trials.catalogue import JOBS, SETUPS, TARGETS, Target, find_kernels
+from null_cuda.trials.catalogue import JOBS, SETUPS, SOUND_FAMILIES, TARGETS, Target, find_kernels
 from null_cuda.trials.injection import Fault
 from null_cuda.trials.jobs import Outcome, Run, run_rank, write_inputs
 
@@ -34,11 +34,6 @@ _MAX_DISTANCES = {"float32": 1e-5, "bfloat16": 2e-2}
 """From plain mode's result; tools/null_gpu allows as much between sound kernels and the CPU."""
 _LADDER = [2.0**-power for power in range(11)]
 _MAX_JOB_SECONDS = 120
-_SOUND_SETUPS = {
-    "dense": ("dense", "soft cap"),
-    "expert": ("experts", "odd experts"),
-    "recurrent": ("Mamba-2", "DeltaNet"),
-}
 _ranks: list[ProcessPoolExecutor] = []
 
 
@@ -139,15 +134,19 @@ def _find_smallest(job: str, target: Target, extent: str, name: str) -> Row:
 
 
 def _count_false_alarms(job: str, family: str, num_seeds: int, name: str) -> Row:
-    """The seeds take turns between the two models of a family, and between new and loaded weights."""
+    """The seeds take turns between the models of a family, and between new and loaded weights."""
+    setups, _ = SOUND_FAMILIES[family]
     verdicts = []
     for seed in range(num_seeds):
-        run = Run(job=job, setup=_SOUND_SETUPS[family][seed % 2], dtype="bfloat16", num_layers=2, seed=seed)
+        run = Run(job=job, setup=setups[seed % len(setups)], dtype="bfloat16", num_layers=2, seed=seed)
         run = replace(run, is_from_scratch=job == "pretraining" and seed % 4 > 1)
         [verdict] = _execute(replace(run, stops_at_verdict=True))[0].verdicts
         verdicts.append(verdict)
         if verdict.outcome != "passed":
             print(f"{name}, seed {seed}: {verdict.describe()}", file=sys.stderr)
+    used = {path for verdict in verdicts for path in verdict.used}
+    wanted = {each.path for each in TARGETS if each.setup in setups[:num_seeds] and job in each.jobs}
+    assert wanted <= used, f"the check has not compared {sorted(wanted - used)}"
     closest = max(each.excess or 0 for each in verdicts)
     work = f"{name}: {num_seeds} seeds, the closest at {closest:.0%} of its limit"
     return new_row(work, sum(each.outcome != "passed" for each in verdicts), "false alarms", at_most=0)
@@ -171,7 +170,7 @@ def _list_trials(num_seeds: int) -> Iterator[tuple[str, Trial]]:
             # SFT has the comparison of pretraining, so its table would be much the same.
             for extent in ("all rows", "last row") if job in (target.jobs[0], "serving") else ():
                 yield f"smallest/{name}/{extent}", functools.partial(_find_smallest, job, target, extent)
-        for family in _SOUND_SETUPS:
+        for family in (name for name, (_, jobs) in SOUND_FAMILIES.items() if job in jobs):
             yield f"sound/{job}/{family}", functools.partial(_count_false_alarms, job, family, num_seeds)
 
 
