@@ -19,6 +19,7 @@ from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
 from tokenmill.executors.backends.slurm.policy.maintenance import Reservations
+from tokenmill.executors.backends.slurm.sharing import __main__ as group_driver
 from tokenmill.executors.backends.slurm.sharing import held, steps
 from tokenmill.executors.backends.slurm.sharing.executor import AllocationExecutor
 from tokenmill.executors.backends.slurm.sharing.room import place_tasks
@@ -388,3 +389,26 @@ def test_jobs_with_gpus_get_their_share_of_the_cores(cores, sampler, expected, t
     placed = [sizer.place(name) for name in "ts"]
     assert tuple(job.resources.cpus for job in placed) == expected
     executor._check_size(placed)
+
+
+def test_a_node_reserves_only_its_part_of_a_partner(tmp_path):
+    trainer = make_job(tmp_path, "t", ranks=16, resources={"gpus": 1})
+    sampler = make_job(tmp_path, "s", count=4, resources={"gpus": 1, "cpus": 20}, trainer="t")
+    executor = AllocationExecutor()
+    executor.held = SimpleNamespace(nodes={f"n{index}": NodeSize(64, 10**10, 4) for index in range(8)})
+    assert executor.choose_cores(trainer, [sampler]) == 4
+    executor.held.nodes = {"gpu": NodeSize(88, 10**10, 8), "cpu": NodeSize(64, 10**10, 0)}
+    assert executor.choose_cores(trainer, [sampler]) == 1, "samplers with GPUs cannot use the other node"
+
+
+@pytest.mark.parametrize("cpus", [3, 4])
+def test_a_shared_allocation_keeps_the_cores_that_it_was_sized_for(cpus, tmp_path, monkeypatch):
+    sizes = dict.fromkeys(("n1", "n2"), NodeSize(24, 10**10, 4))
+    monkeypatch.setattr(group_driver, "HeldAllocation", lambda *_: SimpleNamespace(nodes=sizes))
+    executor = group_driver._GroupExecutor({"site": {"name": "s"}, "node": plain(sizes["n1"]), "token": "aa"})
+    trainer = replace(make_job(tmp_path, "t", ranks=8, resources={"gpus": 1, "cpus": cpus}), sized=("cpus",))
+    sampler = make_job(tmp_path, "s", count=4, resources={"cpus": 4}, trainer="t")
+    nodes = lay_out(make_recipe(trainer, sampler), str(tmp_path / "run"))
+    for node in nodes.values():
+        node.folder.write_job(node.job, node.identity, node.sources)
+    assert LaunchSizer(nodes, executor, Forecast(nodes).size).place("t").resources.cpus == cpus

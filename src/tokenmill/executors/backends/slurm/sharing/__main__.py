@@ -3,7 +3,7 @@
 import logging
 import signal
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -17,6 +17,7 @@ from tokenmill.executors.backends.slurm.sharing.held import HeldAllocation
 from tokenmill.executors.control.driver import Driver
 from tokenmill.executors.control.polling import poll_until_done
 from tokenmill.executors.graph import Node
+from tokenmill.executors.job import Job
 from tokenmill.executors.launch import STOPPED_MARK, Launch, record_intent
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.sites.site import Site
@@ -36,6 +37,10 @@ class _GroupExecutor(AllocationExecutor):
         self._token = record["token"]
         # Only SLURM ends this driver, and its KillWait or GraceTime may leave the time for a checkpoint.
         self._gang_grace_seconds = max(self._gang_grace_seconds, self.site.signal_seconds)
+
+    def choose_cores(self, job: Job, partners: Sequence[Job]) -> int:
+        """Keep the cores that the run's driver has chosen; the allocation was sized for them."""
+        return job.resources.cpus
 
     def _record(self, launch: Launch) -> None:
         _log.info("job %s starts %d tasks; see %s", launch.folder.job.name, launch.num_tasks, launch.url)

@@ -1,7 +1,9 @@
 """Tasks as steps of the SLURM allocation that the driver runs in."""
 
 import bisect
+import contextlib
 import logging
+import math
 import shlex
 import sys
 import time
@@ -10,10 +12,11 @@ from dataclasses import replace
 from functools import cached_property
 
 from tokenmill import storage
-from tokenmill.errors import JobError, SubmissionError
+from tokenmill.errors import ConfigError, JobError, SubmissionError
 from tokenmill.executors.backends.gpus import CORES_PER_GPU
 from tokenmill.executors.backends.slurm.client import check_programs
 from tokenmill.executors.backends.slurm.executor import check_folder
+from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
 from tokenmill.executors.backends.slurm.sharing.held import HeldAllocation
 from tokenmill.executors.backends.slurm.sharing.room import NodeShare, place_tasks
 from tokenmill.executors.backends.slurm.sharing.steps import LaunchSteps, cancel_orphans
@@ -82,15 +85,22 @@ class AllocationExecutor:
     def choose_cores(self, job: Job, partners: Sequence[Job]) -> int:
         """Return ``CORES_PER_GPU`` for each GPU of a task, or a GPU's share of its node if that is less."""
         per_gpu = CORES_PER_GPU
-        for size in () if self._only_look else self.held.nodes.values():
+        sizes = [] if self._only_look else list(self.held.nodes.values())
+        for size in set(sizes):
             if size.gpus:
-                reserved = sum(_count_reserved(each, size.cores // size.gpus) for each in partners)
+                reserved = sum(_count_reserved(each, size.cores // size.gpus, sizes) for each in partners)
                 per_gpu = min(per_gpu, (size.cores - reserved) // size.gpus)
         return max(1, per_gpu * job.resources.gpus)
 
     def count_nodes(self, job: Job) -> int:
-        """As ``CountsNodes.count_nodes``."""
-        return 0 if self._only_look else len(self._place(job, 1, [], []))
+        """As ``CountsNodes.count_nodes``; for a plan outside an allocation, by the site's GPUs per node."""
+        with contextlib.suppress(ConfigError, SubmissionError):  # ``check`` reports these to a run
+            return len(self._place(job, 1, [], []))
+        asked = job.resources
+        gpus_per_node = self.site.for_job(asked).gpus_per_node
+        if not gpus_per_node:
+            return 0
+        return math.ceil(max(1, asked.tasks) * asked.gpus / gpus_per_node)
 
     def fit(self, launch: Launch) -> Launch:
         """As ``FitsLaunches.fit``.
@@ -264,13 +274,17 @@ def _count(shares: Sequence[NodeShare]) -> int:
     return sum(share.num_tasks for share in shares)
 
 
-def _count_reserved(job: Job, cores_per_gpu: int) -> int:
-    """Return the cores to leave to a trainer or a sampler; none if it keeps to the share of its own GPUs."""
+def _count_reserved(job: Job, cores_per_gpu: int, sizes: Sequence[NodeSize]) -> int:
+    """Return the cores of a node to leave to a trainer or a sampler, whose tasks spread over these nodes.
+
+    There are none if it keeps to the share of its own GPUs.
+    """
     asked = job.resources
     if "cpus" in job.sized or max(1, asked.cpus) <= cores_per_gpu * asked.gpus:
         return 0
     num_tasks = asked.tasks if job.layout == "gang" else asked.tasks_for(job.sharding.count or asked.tasks)
-    return max(1, num_tasks) * max(1, asked.cpus)
+    num_nodes = sum(size.gpus >= asked.gpus for size in sizes)
+    return math.ceil(max(1, num_tasks) / max(1, num_nodes)) * max(1, asked.cpus)
 
 
 def _describe_tasks(job: Job) -> str:
