@@ -227,11 +227,13 @@ def _warn_of_stale_modules(recipe: Recipe) -> None:
 
 
 def warn_of_fabric_settings(recipe: Recipe, run_dir: str, executor: Executor) -> None:
-    """Name the settings of NCCL and libfabric, that jobs will not get, or that force them onto TCP."""
+    """Name the settings of NCCL and libfabric that jobs will not get, or that force them onto TCP."""
     if isinstance(executor, HasSite):
         fabric_settings.warn_of_left_out(recipe, executor.site, is_queued=executor.queues)
     if isinstance(executor, CountsNodes):
-        fabric_settings.warn_of_sockets(recipe, site_of(executor), executor.count_nodes)
+        fabric_settings.warn_of_sockets(
+            recipe, site_of(executor), executor.count_nodes, is_queued=executor.queues
+        )
     fabric_settings.warn_of_lost(run_dir, site_of(executor))
 
 

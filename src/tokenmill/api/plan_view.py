@@ -191,7 +191,7 @@ def _check_settings(recipe: Recipe, run_dir: str, executor: Executor, view: Plan
     """Check the settings of the trackers and of the network."""
     with_tracking(recipe, site_of(executor), run_dir, view.warn)
     if isinstance(executor, CountsNodes):
-        warn_of_sockets(recipe, site_of(executor), executor.count_nodes)
+        warn_of_sockets(recipe, site_of(executor), executor.count_nodes, is_queued=executor.queues)
 
 
 def _find_other_stops(

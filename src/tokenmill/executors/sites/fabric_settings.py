@@ -8,6 +8,7 @@ A run records only which settings it had, so that a command in another shell can
 import glob
 import re
 from collections.abc import Callable
+from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.environment import user_variable, variable, variables
@@ -85,17 +86,27 @@ def _warn_of_unexported(site: Site) -> None:
     for name, obstacle in _find_settings(site).items():
         if obstacle and "export" not in site.flags:
             warn_once(f"{name} of your shell is left out of the jobs: {obstacle}")
-    export = str(site.flags.get("export") or "ALL")
-    exported = {word.partition("=")[0] for word in export.split(",")}
+    exported = _parse_export(site)
     dropped = [name for name in site.environment if _SETTING.fullmatch(name) and name not in exported]
     if dropped and "ALL" not in exported:
         warn_once(f"the site's flag `export` leaves {', '.join(dropped)} out of the jobs; add them to it")
 
 
-def warn_of_sockets(recipe: Recipe, site: Site, count_nodes: Callable[[Job], int]) -> None:
+def _parse_export(site: Site) -> dict[str, str | None]:
+    """Return the words of the site's flag ``export`` by name, with their values; None: that of the shell."""
+    words = (word.partition("=") for word in str(site.flags.get("export") or "ALL").split(","))
+    return {name: value if equals else None for name, equals, value in words}
+
+
+def warn_of_sockets(
+    recipe: Recipe, site: Site, count_nodes: Callable[[Job], int], *, is_queued: bool = True
+) -> None:
     """Name a setting that makes NCCL use TCP between the nodes of a gang with GPUs."""
     for job in _list_nccl_jobs(recipe):
-        setting = _find_socket_setting(site.for_job(job.resources)) if job.layout == "gang" else ""
+        place = site.for_job(job.resources)
+        if not is_queued:  # the steps of an allocation get no flags, and inherit all variables
+            place = replace(place, flags={})
+        setting = _find_socket_setting(place) if job.layout == "gang" else ""
         if setting and count_nodes(job) > 1:
             warn_once(
                 f"job {job.name} runs on several nodes, and {setting} makes NCCL use TCP sockets between "
@@ -126,8 +137,10 @@ def _read_setting(site: Site, name: str) -> tuple[str, str]:
     """Return the value that a job gets, and its origin; what a module or a sourced file sets is not seen."""
     if name in site.variables:
         return site.variables[name], f"`variables` in site {site.name}"
-    exported = {word.partition("=")[0] for word in str(site.flags.get("export") or "ALL").split(",")}
-    found = (user_variable(name) if exported & {"ALL", name} else ""), "your shell"
+    exported = _parse_export(site)
+    found = (user_variable(name) if exported.keys() & {"ALL", name} else ""), "your shell"
+    if (value := exported.get(name)) is not None:
+        found = value, f"the flag `export` in site {site.name}"
     for command in re.split(r"\n|;\s", "\n".join(site.setup)):
         if (match := _COMMAND.match(command)) is None:
             continue

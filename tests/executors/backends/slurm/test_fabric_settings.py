@@ -1,15 +1,19 @@
 """The shell's settings of NCCL and libfabric reach jobs, or a warning names them."""
 
 import os
+from types import SimpleNamespace
 
 import pytest
 from sharing_jobs import make_job, make_recipe
 
+from tokenmill.api.driving import warn_of_fabric_settings
 from tokenmill.api.options import Output
 from tokenmill.api.plan_view import show_plan
 from tokenmill.executors.backends.slurm import client
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
 from tokenmill.executors.backends.slurm.script import exported, header_line, passed_variables
+from tokenmill.executors.backends.slurm.sharing.executor import AllocationExecutor
 from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.sites import fabric_settings
 from tokenmill.executors.sites.container import Container
@@ -95,6 +99,9 @@ def test_a_resume_in_another_shell_names_what_it_lacks(tmp_path, warnings):
         ({"NCCL_NET": "Socket"}, {"variables": {"NCCL_NET": "IB"}}, ""),
         ({"NCCL_NET": "Socket"}, {"setup": ("unset NCCL_NET",)}, ""),
         ({"NCCL_NET": "Socket"}, {"flags": {"export": "PATH"}}, ""),
+        ({}, {"flags": {"export": "ALL,NCCL_NET=Socket"}}, "NCCL_NET=Socket of the flag `export` in site s"),
+        ({"NCCL_NET": "Socket"}, {"flags": {"export": "PATH,NCCL_NET=IB"}}, ""),
+        ({"NCCL_NET": "Socket"}, {"flags": {"export": "PATH,NCCL_NET"}}, "NCCL_NET=Socket of your shell"),
         ({"NCCL_IB_DISABLE": "1", "FI_PROVIDER": "cxi"}, {}, ""),
         ({"NCCL_IB_DISABLE": "0", "FI_PROVIDER": "^tcp"}, {}, ""),
     ],
@@ -110,10 +117,22 @@ def test_a_setting_that_leaves_only_sockets_is_named(shell, values, named, warni
     assert [named in text for text in warnings] == ([True] if named else [])
 
 
+@pytest.mark.parametrize("kind", [SlurmExecutor, AllocationExecutor])
 @pytest.mark.parametrize(("gpus_per_node", "num_warnings"), [(8, 1), (16, 0)])
-def test_the_plan_warns_of_sockets_between_nodes(gpus_per_node, num_warnings, warnings, tmp_path):
+def test_the_plan_warns_of_sockets_between_nodes(kind, gpus_per_node, num_warnings, warnings, tmp_path):
     os.environ.update(NCCL_NET="Socket", PATH=str(tmp_path))
     recipe = make_recipe(make_job(tmp_path, "train", ranks=16, resources={"gpus": 1}))
-    executor = SlurmExecutor(Site(name="s", gpus_per_node=gpus_per_node), only_look=True)
+    executor = kind(Site(name="s", gpus_per_node=gpus_per_node), only_look=True)
     show_plan(Output(quiet=True), recipe, str(tmp_path / "run"), executor)
     assert len(warnings) == num_warnings
+
+
+@pytest.mark.parametrize(("shell", "export"), [("Socket", "PATH"), ("IB", "ALL,NCCL_NET=Socket")])
+def test_the_steps_of_an_allocation_ignore_the_flag_export(shell, export, warnings, tmp_path):
+    os.environ.update(NCCL_NET=shell, PATH=str(tmp_path))
+    recipe = make_recipe(make_job(tmp_path, "train", ranks=16, resources={"gpus": 1}))
+    executor = AllocationExecutor(Site(name="s", flags={"export": export}), only_look=True)
+    executor.held = SimpleNamespace(nodes=dict.fromkeys(("n1", "n2"), NodeSize(64, 10**10, 8)))
+    warn_of_fabric_settings(recipe, str(tmp_path / "run"), executor)
+    show_plan(Output(quiet=True), recipe, str(tmp_path / "run"), executor)
+    assert ["of your shell" in text for text in warnings] == ([True, True] if shell == "Socket" else [])
