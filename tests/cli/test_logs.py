@@ -7,9 +7,12 @@ import ledgers
 import pytest
 from typer.testing import CliRunner
 
-from tokenmill import cli
+from tokenmill import cli, recipes
+from tokenmill.executors import run_state
+from tokenmill.executors.backends.slurm.queue_view import QueueView
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Sharding
+from tokenmill.executors.submissions import QueuedJob
 from tokenmill.operations.report import collect
 from tokenmill.operations.watch import Watcher
 
@@ -55,3 +58,57 @@ def test_attempts_with_earlier_options_count_as_task_time(replaced, tmp_path):
 def test_a_job_that_has_not_begun_has_no_shards_yet(tmp_path):
     make_job(tmp_path)
     assert "the job has no shards yet" in invoke("logs", tmp_path, "train/0").stderr
+
+
+def test_the_table_marks_attempts_with_earlier_options(replaced, tmp_path):
+    rows = [line for line in invoke("logs", tmp_path).stdout.splitlines() if "train" in line]
+    assert ["(with earlier options)" in row for row in rows] == [True, False]
+
+
+def test_earlier_attempts_are_shown_before_the_job_has_a_new_plan(replaced, tmp_path):
+    make_job(tmp_path, steps=5)
+    assert invoke("logs", tmp_path, "train/0").stdout.count("(with earlier options)") == 2
+    assert "a number below 1" in invoke("logs", tmp_path, "train/1").stderr
+
+
+@pytest.mark.parametrize(
+    ("pattern", "content"),
+    [("attempts/*.json", ""), ("attempts/*.json", "{}"), ("submissions/*/intent.json", ""), ("job.yaml", "")],
+)
+def test_a_damaged_earlier_folder_is_named_and_hides_nothing_else(
+    pattern, content, replaced, tmp_path, monkeypatch
+):
+    warnings = []
+    monkeypatch.setattr(run_state, "warn_once", warnings.append)
+    next(Path(replaced.url).glob(pattern)).write_text(content)
+    for command in ("status", "report", "logs"):
+        warnings.clear()
+        result = invoke(command, tmp_path, "--json")
+        assert result.exit_code == 0, result.output
+        assert replaced.url in warnings[0]
+    assert [each["attempt"] for each in json.loads(result.stdout)] == ["bb-0"]
+
+
+@pytest.mark.parametrize(
+    ("jobs", "outcome"),
+    [([], "lost"), (None, "lost"), ([QueuedJob("n", "7", "ada", "RUNNING", "gpu", "")], "running")],
+)
+def test_an_earlier_attempt_runs_only_while_the_queue_shows_it(
+    jobs, outcome, replaced, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(QueueView, "jobs", lambda self, token: jobs if token in self.submissions else [])
+    ledgers.launch(replaced, "cc", "slurm")
+    ledgers.attempt(replaced, 0, "cc-0", "running")
+    assert f"cc-0 {outcome} " in invoke("logs", tmp_path, "train").stdout
+    assert ("cc-0" in invoke("logs", tmp_path, "--failed").stdout) == (outcome == "lost")
+
+
+def test_the_logs_of_doctor_are_those_of_its_last_check(tmp_path):
+    for token in ("aa", "bb"):
+        recipe = recipes.load_recipe("doctor", [f"jobs.doctor.config.started={token}"])
+        nodes = lay_out(recipe, str(tmp_path))
+        write_run(recipe, str(tmp_path), nodes)
+        nodes["doctor"].folder.ensure_plan()
+        ledgers.attempt(nodes["doctor"].folder, 0, f"{token}-0", "error")
+    attempts = json.loads(invoke("logs", tmp_path, "doctor/0", "--json").stdout)
+    assert [each["attempt"] for each in attempts] == ["bb-0"]

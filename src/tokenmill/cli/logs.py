@@ -1,14 +1,25 @@
 """``tokenmill logs``."""
 
+import itertools
 import sys
 from typing import Annotated, Any
 
 import typer
 
 from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.executors.activity import activity_of
+from tokenmill.executors.backends.queues import queue_access
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import driver_of, find_replaced_folders, find_shard, folders_of
+from tokenmill.executors.run_state import (
+    driver_of,
+    find_replaced_folders,
+    find_shard,
+    folders_of,
+    skip_if_damaged,
+)
+from tokenmill.executors.submissions import QueueAnswer, submissions_of
 from tokenmill.operations import report as reports
+from tokenmill.operations.cost import final_record
 from tokenmill.operations.tables import print_table
 
 __all__: list[str] = []
@@ -38,14 +49,19 @@ def logs(
         elif target or failed:
             for attempt in attempts:
                 shard = f"{attempt['job']}/{attempt['shard']}"
-                note = " (with earlier options)" if attempt["is_replaced"] else ""
-                print(f"=== {shard} attempt {attempt['attempt']} {attempt['outcome']}{note}")
+                print(f"=== {shard} attempt {attempt['attempt']} {_describe_outcome(attempt)}")
                 print(reports.log_tail(attempt["log"], tail or sys.maxsize).rstrip())
         else:
             columns = ["job", "shard", "attempt", "rank", "host", "outcome", "class", "seconds"]
-            print_table(columns, [[_cell(attempt.get(column)) for column in columns] for attempt in attempts])
+            rows = [attempt | {"outcome": _describe_outcome(attempt)} for attempt in attempts]
+            print_table(columns, [[_cell(row.get(column)) for column in columns] for row in rows])
 
     output.show(attempts, text, quiet="\n".join(attempt["log"] for attempt in attempts))
+
+
+def _describe_outcome(attempt: dict[str, Any]) -> str:
+    note = " (with earlier options)" if attempt["is_replaced"] else ""
+    return f"{attempt['outcome']}{note}"
 
 
 def _cell(value: Any) -> str:
@@ -57,21 +73,47 @@ def _attempts(run_dir: str, target: str, *, failed: bool) -> list[dict[str, Any]
 
     A job's attempts with earlier options come before those with its current ones.
     """
-    job, shard = find_shard(run_dir, target) if target else ("", None)
+    replaced = find_replaced_folders(run_dir)
+    job, shard = find_shard(run_dir, target, replaced.get(target.partition("/")[0], ()))
     driven = driver_of(run_dir) is not None
+    queue = queue_access().view_queue(lambda: submissions_of(itertools.chain(*replaced.values())))
 
     def records(name: str, folder: JobFolder, *, is_replaced: bool) -> list[dict[str, Any]]:
-        every = reports.mark_lost(folder, folder.attempts(), driven=driven and not is_replaced)
+        if is_replaced:
+            every = _read_replaced(folder, queue)
+        else:
+            every = reports.mark_lost(folder, folder.attempts(), driven=driven)
         return [
             {"job": name, **each, "is_replaced": is_replaced, "log": folder.attempt_files.find_log(each)}
             for each in every
             if shard in (None, each["shard"]) and (not failed or each["outcome"] in reports.FAILED_OUTCOMES)
         ]
 
-    replaced = find_replaced_folders(run_dir)
     attempts = []
     for name, folder in folders_of(run_dir, job).items():
-        earlier = [each for old in replaced.get(name, ()) for each in records(name, old, is_replaced=True)]
+        earlier = []
+        for old in replaced.get(name, ()):
+            with skip_if_damaged(old.url):
+                earlier += records(name, old, is_replaced=True)
         attempts += sorted(earlier, key=lambda attempt: (attempt["shard"], attempt["started"]))
         attempts += records(name, folder, is_replaced=False)
     return attempts
+
+
+def _read_replaced(folder: JobFolder, queue: QueueAnswer) -> list[dict[str, Any]]:
+    """Return the attempts of a replaced folder, where no driver will record that one has died."""
+    attempts = reports.mark_lost(folder, folder.attempts(), driven=False)
+    launches = {each["launch"] for each in attempts if each["outcome"] == "running"}
+    ended = {launch for launch in launches if not _is_alive(folder, launch, queue)}
+    return [
+        final_record(folder, each) if each["outcome"] == "running" and each["launch"] in ended else each
+        for each in attempts
+    ]
+
+
+def _is_alive(folder: JobFolder, launch: str, queue: QueueAnswer) -> bool:
+    """Return whether the queue shows a launch; where it cannot be seen, whether its tasks send heartbeats."""
+    jobs = queue.jobs(launch)
+    if jobs is None:
+        return activity_of(folder, launch, None).kind == "running"
+    return bool(jobs)

@@ -11,7 +11,7 @@ report.json, report.html
 import contextlib
 import shlex
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -33,6 +33,7 @@ from tokenmill.executors.submissions import (
     controllers_of,
     submission_of,
     submissions_of,
+    warn_once,
 )
 from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.object_store.names import RUN_JSON
@@ -61,6 +62,8 @@ BEING_CANCELLED = "it is being cancelled: its tasks have not stopped yet"
 State = Literal["waiting", "planned", "running", "complete", "failed", "cancelled", "stopped"]
 DRIVER_SILENCE_SECONDS = 20.0
 """Time without a heartbeat after which a driver whose process cannot be seen is presumed dead."""
+_CHECK_ENTRIES = "tokenmill.doctor."
+"""Prefix of the entries that get a new folder at every call, although no option has changed."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,7 +136,8 @@ def folders_of(run_url: str, job: str = "") -> dict[str, JobFolder]:
 def find_replaced_folders(run_url: str) -> dict[str, list[JobFolder]]:
     """Return by a job's name the folders in which it was left unfinished when its options were changed.
 
-    A complete folder of other options is a result of its own, and is left out.
+    A complete folder of other options is a result of its own, and is left out; so is an earlier check of
+    ``doctor``. Read the attempts of these folders within ``skip_if_damaged``.
     """
     root = storage.join(storage.absolute(run_url), "jobs")
     current = {row["name"]: row["folder"].rpartition("/")[2] for row in read_run(run_url)["jobs"]}
@@ -141,12 +145,27 @@ def find_replaced_folders(run_url: str) -> dict[str, list[JobFolder]]:
     for name in storage.list_names(root):
         job = name.rpartition("-")[0]
         url = storage.join(root, name)
-        if current.get(job, name) == name or not is_job(url) or has_manifest(url):
+        if current.get(job, name) == name:
             continue
-        folder = JobFolder(url)
-        with contextlib.suppress(TokenmillError):  # a record that cannot be read must not hide the run
+        with skip_if_damaged(url):
+            folder = JobFolder(url)
+            if not is_job(url) or has_manifest(url) or folder.job.entry.startswith(_CHECK_ENTRIES):
+                continue
+            folder.launch_order()  # raises for a damaged record of a launch, which every caller would meet
             found.setdefault(folder.job.name, []).append(folder)
     return found
+
+
+@contextlib.contextmanager
+def skip_if_damaged(replaced_url: str) -> Iterator[None]:
+    """Warn and leave the block if it cannot read a replaced folder, which must not hide the run."""
+    try:
+        yield
+    except (TokenmillError, OSError, KeyError, TypeError, ValueError) as error:
+        reason = f"{type(error).__name__}: {error}"
+        if isinstance(error, TokenmillError):
+            reason = f"{error.what}: {error.where}"
+        warn_once(f"the attempts with earlier options in {replaced_url} are left out; {reason}")
 
 
 def diverged_jobs(run_url: str) -> set[str]:
@@ -194,8 +213,10 @@ def refuse_swept(run_url: str, job: str, port: str) -> None:
         )
 
 
-def find_shard(run_url: str, target: str) -> tuple[str, int | None]:
+def find_shard(run_url: str, target: str, replaced: Sequence[JobFolder] = ()) -> tuple[str, int | None]:
     """Name of a job, and number of a shard if there is one, from ``JOB`` or ``JOB/SHARD``.
+
+    The shard may also be one of the job's ``replaced`` folders.
 
     Raises:
         InputError: the folder is not a run.
@@ -206,6 +227,10 @@ def find_shard(run_url: str, target: str) -> tuple[str, int | None]:
     if not slash:
         return job, None
     num_shards = folders[job].num_shards() if job else None
+    for folder in replaced:
+        with skip_if_damaged(folder.url):
+            if num_earlier := folder.num_shards():
+                num_shards = max(num_shards or 0, num_earlier)
     if not num_shards:
         raise ConfigError(
             "the job has no shards yet" if num_shards is None else "the job has no shards",

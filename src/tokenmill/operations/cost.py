@@ -26,6 +26,7 @@ from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.job import Resources
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.quota.folding import folded_heartbeats
+from tokenmill.executors.run_state import skip_if_damaged
 
 __all__ = ["Prices", "Usage", "record_prices", "total"]
 
@@ -157,10 +158,13 @@ class UsageTracker:
         self, folder: JobFolder, prices: Prices | None = None, replaced: Sequence[JobFolder] = ()
     ) -> None:
         self.folder = folder
-        self.replaced = [UsageTracker(each, prices) for each in replaced]
-        """The trackers of those folders, which are polled only once."""
-        for tracker in self.replaced:
-            tracker.poll(alive=False)
+        self.replaced: list[UsageTracker] = []
+        """The trackers of those folders that can be read; they are polled only once."""
+        for each in replaced:
+            with skip_if_damaged(each.url):
+                tracker = UsageTracker(each, prices)
+                tracker.poll(alive=False)
+                self.replaced.append(tracker)
         self.usage = Usage()
         """Result of the last poll."""
         self._prices = prices or Prices()
