@@ -1,11 +1,16 @@
 """A run whose training has stopped is told from one without a checkpoint."""
 
+import os
+
 import ledgers
 import pytest
 from trainings_by_hand import make_training
 
+from tokenmill import storage
 from tokenmill.api.evaluation_run import _locate
 from tokenmill.errors import InputError
+from tokenmill.executors.backends.slurm.queue_view import QueueView
+from tokenmill.executors.submissions import QueuedJob
 from tokenmill.inference.loading import folder_of
 
 
@@ -28,3 +33,29 @@ def test_the_newest_complete_checkpoint_is_named(find, tmp_path):
         with pytest.raises(InputError, match="the training train is not complete") as caught:
             find(str(tmp_path))
         assert f"{folder.url}/progress/step-000100; or tokenmill resume {tmp_path}" in caught.value.fix
+        assert ("with earlier options" in caught.value.got) == (ranks == 4)
+
+
+@pytest.mark.parametrize("has_file_times", [True, False])
+def test_of_earlier_options_the_checkpoint_written_last_is_named(has_file_times, tmp_path, monkeypatch):
+    for ranks, step in ((1, 900), (2, 100)):
+        folder = make_training(tmp_path, ranks)
+        path = ledgers.write(folder, f"progress/step-{step:06d}/index.json")
+        os.utime(folder.at(path), (ranks, ranks))
+        ledgers.attempt(folder, 0, "aa-0", "error", started=-ranks if has_file_times else ranks)
+    make_training(tmp_path, 4)
+    if not has_file_times:  # as on an object store
+        monkeypatch.setattr(storage, "written_at", lambda url: None)
+    with pytest.raises(InputError, match="step 100, with earlier options"):
+        folder_of(str(tmp_path), "checkpoint")
+
+
+@pytest.mark.parametrize(("state", "command"), [("RUNNING", "status"), ("PENDING", "status"), ("", "resume")])
+def test_a_detached_training_needs_no_resume_while_it_is_in_the_queue(state, command, tmp_path, monkeypatch):
+    jobs = [QueuedJob("n", "7", "ada", state, "gpu", "")] if state else []
+    monkeypatch.setattr(QueueView, "jobs", lambda self, token: jobs)
+    folder = make_training(tmp_path)
+    ledgers.launch(folder, "aa", "slurm")
+    ledgers.write(folder, "progress/step-000100/index.json")
+    with pytest.raises(InputError, match=f"or tokenmill {command} "):
+        folder_of(str(tmp_path), "checkpoint")

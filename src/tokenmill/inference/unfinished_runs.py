@@ -1,10 +1,20 @@
 """The error for a run that is named as a model, while its training has only checkpoints on the way."""
 
 import shlex
+from collections.abc import Sequence
 
-from tokenmill.checkpoint_index import list_steps, step_folder
+from tokenmill import storage
+from tokenmill.checkpoint_index import INDEX_NAME, list_steps, step_folder
 from tokenmill.errors import InputError
-from tokenmill.executors.run_state import driver_of, find_replaced_folders, folders_of
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.run_state import (
+    driver_of,
+    find_replaced_folders,
+    folders_of,
+    job_status,
+    queue_of,
+    skip_if_damaged,
+)
 
 __all__: list[str] = []
 
@@ -20,18 +30,19 @@ def refuse_unfinished_training(run: str, place: str, job: str = "") -> None:
     Raises:
         InputError: there is such a checkpoint.
     """
-    replaced = find_replaced_folders(run)
     for name, current in reversed(folders_of(run, job).items()):
         if current.manifest() is not None:
             continue
-        roots = [current.at("progress")]
-        if not list_steps(roots[0]):  # its options may have changed since it saved last
-            roots = [folder.at("progress") for folder in replaced.get(name, ())]
-        saved = [(step, root) for root in roots for step in list_steps(root)]
-        if not saved:
+        root = current.at("progress")
+        note = ""
+        if steps := list_steps(root):
+            step = steps[-1]
+        elif saved := _list_last_checkpoints(find_replaced_folders(run).get(name, ())):
+            _, step, root = max(saved)  # not the highest step, which may be another model's
+            note = ", with earlier options"
+        else:
             continue
-        step, root = max(saved)
-        fix = f"tokenmill {'status' if driver_of(run) else 'resume'} {shlex.quote(run)}"
+        fix = f"tokenmill {'status' if _may_be_running(run, current) else 'resume'} {shlex.quote(run)}"
         # The checkpoints of an alignment job hold only what it needs to resume, such as its adapters.
         if not current.job.entry.startswith("tokenmill.alignment."):
             fix = f"name that checkpoint as the model: {shlex.quote(step_folder(root, step))}; or {fix}"
@@ -39,6 +50,35 @@ def refuse_unfinished_training(run: str, place: str, job: str = "") -> None:
             f"the training {name} is not complete",
             where=place,
             expected="the result of a complete training",
-            got=f"its checkpoint of step {step:,}",
+            got=f"its checkpoint of step {step:,}{note}",
             fix=fix,
         )
+
+
+def _list_last_checkpoints(replaced: Sequence[JobFolder]) -> list[tuple[float, int, str]]:
+    """Return the time of writing, the step and the parent folder of each folder's last checkpoint."""
+    found = []
+    for folder in replaced:
+        with skip_if_damaged(folder.url):
+            root = folder.at("progress")
+            if steps := list_steps(root):
+                found.append((_read_saving_time(folder, step_folder(root, steps[-1])), steps[-1], root))
+    return found
+
+
+def _read_saving_time(folder: JobFolder, checkpoint_url: str) -> float:
+    """Return when a checkpoint was written; on an object store, when its job's last attempt began."""
+    written = storage.written_at(storage.join(checkpoint_url, INDEX_NAME))
+    if written is not None:
+        return written
+    attempts = folder.attempt_files.read_new(set(), only_rank0=True)
+    return max((float(each["started"]) for each in attempts), default=0.0)
+
+
+def _may_be_running(run: str, folder: JobFolder) -> bool:
+    """Return whether a job may go on without ``resume``: under a driver, or detached in a queue."""
+    if driver_of(run):
+        return True
+    queue = queue_of(run)
+    activity = job_status(folder, driven=False, queue=queue).activity
+    return activity not in ("", "ended") or queue.has_controller()
