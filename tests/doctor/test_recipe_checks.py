@@ -155,3 +155,14 @@ def test_no_section_overrides_the_gpus_that_the_user_names(section, tmp_path):
     options = DoctorOptions(gpus_per_node=4, dry_run=True)
     executor = _make_recipe_executor(options, placement, str(tmp_path / "run"))
     assert executor.site.for_kind(has_gpus=True, section=section).gpus_per_node == 4
+
+
+def test_the_own_gang_has_the_gpus_that_the_user_names(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))  # no real client of SLURM is found
+    site = tmp_path / "site.yaml"
+    site.write_text("name: mine\ngpu_jobs: {partition: gpu, gpus_per_node: 2}\n")
+    sites = []
+    monkeypatch.setattr("tokenmill.cli.doctor.show_plan", lambda *arguments: sites.append(arguments[-1].site))
+    command = ["doctor", f"--site={site}", f"--run-dir={tmp_path}/run", "--dry-run", "--gpus-per-node=4"]
+    result = CliRunner().invoke(cli.app, command)
+    assert [each.for_kind(has_gpus=True).gpus_per_node for each in sites] == [4], result.output

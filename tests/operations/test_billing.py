@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import ledgers
 import pytest
 import yaml
 from typer.testing import CliRunner
@@ -33,7 +34,7 @@ from tokenmill.executors.sites.site import Site
 from tokenmill.operations.billing import bill, records
 from tokenmill.operations.billing.text import bill_notes, bill_title
 from tokenmill.operations.cost import Prices, UsageTracker, record_prices, total
-from tokenmill.operations.report import write_report
+from tokenmill.operations.report import collect, write_report
 
 NODE = Quote(tres={"cpu": 8, "node": 1, GPU: 2, "billing": 20})
 TRES = "billing=20,cpu=8,mem=800M,node=1"
@@ -138,6 +139,18 @@ def test_a_run_without_quotes_keeps_the_price_of_its_tasks(lab: Lab) -> None:
     found = bill.make_bill(str(lab.run), records.refresh_records(str(lab.run)), trackers) or {}
     lines = [(line["core_hours"], line["gpu_hours"], line["is_estimate"]) for line in found["lines"]]
     assert lines == [(8, 2, True), (3, 2, True)]
+
+
+def test_submissions_with_earlier_options_are_billed(lab: Lab) -> None:
+    lab.submit("a", 1, NODE)
+    ledgers.attempt(folders_of(str(lab.run))["a"], 0, "00000001-0", "error", scheduler_id="1", seconds=3600)
+    changed = Job(name="a", entry="entries.upper", config={"plain": True}, sharding=Sharding(mode="whole"))
+    recipe = Recipe(name="r", inputs={}, jobs=(changed,))
+    write_run(recipe, str(lab.run), lay_out(recipe, str(lab.run)))
+    estimate = collect(str(lab.run))["bill"]
+    assert (estimate["billing_hours"], estimate["is_estimate"]) == (20, True)
+    lab.account("1", 2)
+    assert [(line["jobs"], line["billing_hours"]) for line in lab.bill()["lines"]] == [(["a"], 40)]
 
 
 def test_a_shared_allocation_is_billed_once(lab: Lab) -> None:
