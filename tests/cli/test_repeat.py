@@ -144,6 +144,36 @@ def test_the_modules_that_made_the_results_precede_later_ones(package):
     assert "precede its copies" in mill("repeat run --dry-run --executor slurm --site site.yaml", 1).output
 
 
+def test_a_run_that_was_fixed_and_resumed_is_repeated_with_the_fix(package, caplog):
+    save = '    Path(task.job_url, "progress/step-1").mkdir(parents=True, exist_ok=True)\n'
+    (package / "entry.py").write_text(f"{ENTRY}{save}    raise ValueError('a bug')\n")
+    mill("run mine.yaml --run-dir run --set jobs.first.resources.max_attempts=1", 1)
+    (package / "entry.py").write_text(ENTRY)
+    mill("resume run")
+    (package / "entry.py").write_text(f"{ENTRY}    raise ValueError('too late to count')\n")
+    mill("resume run")
+    caplog.clear()
+    mill("repeat run")
+    assert read_result("run-repeat") == "in++"
+    assert "job first began with other versions of lost_idea/entry.py" in caplog.text
+    assert "job second began" not in caplog.text
+
+
+def test_a_fix_precedes_the_more_numerous_modules_of_a_job_that_was_complete(package, caplog):
+    (package / "entry.py").write_text(f"from lost_idea import keys\n{ENTRY}")
+    (package / "late.py").write_text(f"{ENTRY}    raise ValueError('a bug')\n")
+    Path("mine.yaml").write_text(
+        RECIPE.replace("second: {entry: lost_idea.entry", "second: {entry: lost_idea.late")
+    )
+    mill("run mine.yaml --run-dir run --set jobs.second.resources.max_attempts=1", 1)
+    for name, text in {"entry.py": ENTRY, "late.py": ENTRY, "keys.py": "a = 1"}.items():
+        (package / name).write_text(text)
+    mill("resume run")
+    mill("repeat run")
+    assert read_result("run-repeat") == "in++"
+    assert "several versions of lost_idea/entry.py" in caplog.text
+
+
 def test_a_module_with_a_computed_name_is_stored(package):
     (package / "__init__.py").write_text("import importlib; importlib.import_module(__name__ + '.keys')")
     mill("run mine.yaml --run-dir run")

@@ -35,6 +35,7 @@ __all__ = [
 
 _PLAN = "plan.jsonl"
 _MODULES = "modules.json"
+_LAST_MODULES = "last_modules.json"
 _MAX_SHOWN = 3
 _COMMIT = re.compile(r"^(hf://[^@]+)@[0-9a-f]{40}")
 """Plans of earlier releases name no commit."""
@@ -125,15 +126,28 @@ def warn_of_changes(folder: JobFolder) -> None:
 
 
 def record_modules(folder: JobFolder, digests: Mapping[str, str]) -> None:
-    """Record the digests of the user's modules with which a job begins, unless it has finished work."""
-    if digests and is_fresh(folder):
-        storage.write_atomic(folder.at(_MODULES), storage.dump_json(digests, indent=1))
+    """Record the digests of the user's modules with which a job begins or continues, unless it is done."""
+    if not digests:
+        return
+    content = storage.dump_json(digests, indent=1)
+    if is_fresh(folder):
+        if storage.exists(folder.at(_LAST_MODULES)):  # the work of those modules was removed
+            storage.remove(folder.at(_LAST_MODULES))
+        storage.write_atomic(folder.at(_MODULES), content)
+    elif len(folder.done()) != folder.num_shards() and digests != read_last_modules(folder):
+        storage.write_atomic(folder.at(_LAST_MODULES), content)
 
 
 def read_modules(folder: JobFolder) -> dict[str, str]:
     """Return the digests of the user's modules with which a job began."""
     url = folder.at(_MODULES)
     return dict(storage.read_json(url)) if storage.exists(url) else {}
+
+
+def read_last_modules(folder: JobFolder) -> dict[str, str]:
+    """Return the digests of the user's modules with which a job was completed, or last continued."""
+    url = folder.at(_LAST_MODULES)
+    return dict(storage.read_json(url)) if storage.exists(url) else read_modules(folder)
 
 
 def warn_of_changed_modules(name: str, nodes: Mapping[str, Node], digests: Mapping[str, str]) -> None:

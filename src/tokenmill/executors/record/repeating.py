@@ -7,14 +7,14 @@ import os
 import stat
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from tokenmill import storage
 from tokenmill.environment import use_variable, variable
 from tokenmill.errors import ConfigError, IdentityError
-from tokenmill.executors.changes import describe_changes, read_modules
+from tokenmill.executors.changes import describe_changes, read_last_modules, read_modules
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.snapshot import write_private
 from tokenmill.executors.job import Job
@@ -30,17 +30,27 @@ _log = logging.getLogger("tokenmill.driver")
 
 
 def choose_software(run_url: str) -> RunSoftware:
-    """Return the last software of a run that has the modules which its jobs began with.
+    """Return the last software of a run that has the modules with which its jobs were completed.
 
     A warning names all that is known to differ from it here.
     """
-    began = {pair for folder in folders_of(run_url).values() for pair in read_modules(folder).items()}
+    folders = folders_of(run_url)
+    last_modules = {job: read_last_modules(folder) for job, folder in folders.items()}
     entries = read_record(run_url).software or (RunSoftware(since=0, release=""),)
-    software = max(reversed(entries), key=lambda each: len(began & each.modules.items()))
+    software = _match_software(entries, last_modules.values())
     if not software.packages:
         _log.warning("the run has recorded neither versions nor modules, so it is repeated with today's")
         return software
-    if edited := sorted({name for name, digest in began if software.modules.get(name, digest) != digest}):
+    for job, folder in folders.items():
+        if changed := _list_edited(read_modules(folder), last_modules[job]):
+            _log.warning(
+                "job %s began with other versions of %s than it ended with. All its work is repeated with "
+                "the later code, so results may differ",
+                job,
+                describe_changes(changed),
+            )
+    edited = sorted({name for each in last_modules.values() for name in _list_edited(each, software.modules)})
+    if edited:
         _log.warning(
             "the run's jobs had several versions of %s, and get the same now", describe_changes(edited)
         )
@@ -54,6 +64,24 @@ def choose_software(run_url: str) -> RunSoftware:
             describe_changes(changes),
         )
     return software
+
+
+def _match_software(entries: Sequence[RunSoftware], jobs: Collection[Mapping[str, str]]) -> RunSoftware:
+    """Return the last entry with the most of the jobs' modules, given the digests of each job.
+
+    It is never older than the modules of any job, since those may hold the fix that the job needed.
+    """
+    oldest = 0
+    for digests in jobs:
+        num_shared = [len(digests.items() & each.modules.items()) for each in entries]
+        oldest = max(oldest, num_shared.index(max(num_shared)))
+    used = {pair for digests in jobs for pair in digests.items()}
+    return max(reversed(entries[oldest:]), key=lambda each: len(used & each.modules.items()))
+
+
+def _list_edited(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:
+    """Return the modules that both have, with different digests."""
+    return sorted(name for name, digest in before.items() if after.get(name, digest) != digest)
 
 
 def _list_differences(before: RunSoftware, now: RunSoftware) -> list[str]:
