@@ -13,7 +13,7 @@ from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.inputs.finder import HOME, use_input_home
 from tokenmill.executors.planning.workload import workload_of
-from tokenmill.executors.record.stored import read_record
+from tokenmill.executors.record.stored import read_record, record_choices
 from tokenmill.recipes import loading, upgrades
 from tokenmill.recipes.editions import EDITION, file_of_edition
 
@@ -170,3 +170,26 @@ def test_a_command_without_versioned_blocks_does_not_settle_the_edition(command)
     begun = begin("mine.yaml", [])
     record("mine.yaml", ["jobs.clean.config.blocks=[]"])
     assert again("mine.yaml", []) == begun != again("mine.yaml", [], "other")
+
+
+def begin_as_run_recipe(recipe):
+    """Do what ``run_recipe`` does before its first launch."""
+    run = str(Path("run").absolute())
+    prepare_run(recipe, run, lay_out(recipe, run), retry_failed=False, is_successor=False)
+    return identities(recipe)
+
+
+def test_a_run_that_run_recipe_began_keeps_the_lists_of_its_installation(command):
+    shutil.copytree(HOME / "configs/data/url_lists", "old/configs/data/url_lists")
+    Path("old/configs/recipes").mkdir()
+    with use_input_home(Path("old").absolute()):
+        begun = begin_as_run_recipe(recipes.load_recipe("web", command))
+    assert record("web", command) == begun != again("web", command, "other")
+    choices = read_record("run").choices
+    assert choices.edition == EDITION
+    assert choices.shipped_inputs == {"url_lists": str(Path("old/configs/data/url_lists").absolute())}
+
+
+def test_a_run_that_was_interrupted_after_its_record_begins_anew(command):
+    record_choices(str(Path("run").absolute()), None)
+    assert again("web", command) == again("web", command, "other")

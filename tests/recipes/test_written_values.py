@@ -250,6 +250,17 @@ def test_a_begun_training_is_repeated_only_for_a_default_that_changes_it(
         record_choices(run_url, load_for_run(path, [], run_url)[0].choices)
 
 
+def test_a_training_that_run_recipe_began_is_not_repeated_for_a_written_default(size_file, tmp_path):
+    (tmp_path / "size.json").write_text(json.dumps(size_file))
+    (tmp_path / "mine.yaml").write_text(SIZED.format(folder=tmp_path))
+    path = str(tmp_path / "mine.yaml")
+    run_url = str(tmp_path / "run")
+    begun = recipes.load_recipe(path)
+    record_choices(run_url, begun.choices)
+    write_run(begun, run_url, lay_out(begun, run_url))
+    assert load_for_run(path, ["jobs.train.config.parallel.tp=1"], run_url)[0] == begun
+
+
 @pytest.mark.parametrize("was_sized", [False, True])
 def test_a_training_that_ignored_its_size_ends_as_it_began(was_sized, size_file, tmp_path):
     (tmp_path / "size.json").write_text(json.dumps(size_file))

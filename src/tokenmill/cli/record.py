@@ -67,7 +67,8 @@ def _describe_command(run_url: str) -> str:
 
 def _list_choices(found: RunRecord) -> list[tuple[str, str]]:
     if found.choices is None:
-        return [("edition", f"{_UNKNOWN}: an earlier release began the run")]
+        reason = "an earlier release began the run" if found.earlier_jobs else "`run` did not begin the run"
+        return [("edition", f"{_UNKNOWN}: {reason}")]
     return [
         ("edition", str(found.choices.edition)),
         *((f"inputs.{name}", path) for name, path in found.choices.shipped_inputs.items()),

@@ -15,6 +15,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.record.fields import RunChoices
+from tokenmill.executors.record.files import is_run
 from tokenmill.executors.record.stored import read_record
 from tokenmill.recipes import begun
 from tokenmill.recipes.editions import EDITION, file_of_edition
@@ -36,12 +37,14 @@ def load_for_run(path: str, overrides: Sequence[str], run_dir: str) -> tuple[Rec
     url = find_recipe(path)
     parsed = config.parse_overrides(overrides)
     record = read_record(run_url)
-    choices = record.choices
+    choices = record.choices or RunChoices()
     is_certain = True
-    if choices is None:
+    if record.choices is None and is_run(run_url):
         from tokenmill.compat.unrecorded.editions import guess_choices
 
-        choices, is_certain = guess_choices(url, parsed, run_url, record.earlier_jobs)
+        # A run that run_recipe began has had a record from the start, and so has no earlier jobs.
+        folder_names = record.earlier_jobs or storage.list_names(storage.join(run_url, "jobs"))
+        choices, is_certain = guess_choices(url, parsed, run_url, folder_names)
     with _each_warning_once():
         recipe = _load_with_choices(url, parsed, run_url, choices)
     if record.earlier_jobs:

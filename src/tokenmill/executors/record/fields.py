@@ -65,7 +65,7 @@ class RunRecord:
 
     format: int = RECORD_FORMAT
     choices: RunChoices | None = RunChoices()
-    """None if a release without records began the run, and no command has shown its edition yet."""
+    """None until a command shows them, if a release without records or ``run_recipe`` began the run."""
     software: tuple[RunSoftware, ...] = ()
     """The first entry began the run. A driver that has work to do and other software adds one."""
     earlier_jobs: Mapping[str, EarlierJob] = field(default_factory=dict)

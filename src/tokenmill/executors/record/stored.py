@@ -66,8 +66,11 @@ def write_record(run_url: str, record: RunRecord, *, is_first: bool = False) -> 
 
 
 def record_choices(run_url: str, choices: RunChoices | None) -> None:
-    """Give a run its record, with the choices that its recipe was loaded with; None keeps those it has."""
+    """Give a run its record, with the choices that its recipe was loaded with; None keeps those it has.
+
+    A new run then has none, so that the next command infers them from its jobs.
+    """
     before = read_record(run_url)
-    record = replace(before, choices=choices or before.choices)
-    if record != before or not storage.exists(storage.join(run_url, RECORD_JSON)):
-        write_record(run_url, record)
+    is_first = not storage.exists(storage.join(run_url, RECORD_JSON))
+    if is_first or choices not in (None, before.choices):
+        write_record(run_url, replace(before, choices=choices))
