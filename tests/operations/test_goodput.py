@@ -3,6 +3,8 @@
 import json
 import os
 import random
+import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,9 +14,10 @@ from typer.testing import CliRunner
 
 from tokenmill import cli, storage
 from tokenmill.executors.events import Event, record_event
+from tokenmill.executors.evidence import earlier
 from tokenmill.executors.run_state import job_status
 from tokenmill.operations import cost
-from tokenmill.operations.goodput import AttemptHistory, summarize
+from tokenmill.operations.goodput import AttemptHistory, summarize, update_message
 from tokenmill.operations.report import collect
 from tokenmill.operations.watch import Watcher
 
@@ -204,3 +207,14 @@ def test_status_has_one_step_although_the_line_of_progress_is_older(tmp_path):
     storage.write_atomic(folder.at("now.json"), storage.dump_json(line))
     [view] = Watcher(str(tmp_path)).poll([job_status(folder)])
     assert (view.status.message, view.training.step) == ("step 180 of 1000, loss 2.5", 180)
+
+
+def test_the_line_of_progress_is_read_by_the_one_reader_of_messages(tmp_path, monkeypatch):
+    folder = month(tmp_path)
+    training = AttemptHistory(folder).view("running")
+    monkeypatch.setattr(earlier, "_STEP_LINE", re.compile(r"at (\d+)"))
+    for message, shown in {
+        "at 170; a hang": "step 180 of 1000, loss 2.5; a hang",
+        "at 180": "at 180",
+    }.items():
+        assert update_message(replace(job_status(folder), message=message), training).message == shown

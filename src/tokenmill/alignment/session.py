@@ -21,7 +21,7 @@ from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
-from tokenmill.parallel.devices import choose_dtype, describe, dtype_name
+from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
@@ -149,7 +149,7 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
     """
     mesh, device = options.parallel.mesh(task.world_size), choose_task_device(options.device, task)
     dtype = choose_dtype(options.dtype, device)
-    task.log.info("%s", describe(device, dtype, plain=options.plain))
+    log_device(task.log, device, dtype, plain=options.plain)
     chosen: dict[str, Any] = {"dtype": dtype_name(dtype)}
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     allow_varying_sizes(device)

@@ -16,7 +16,7 @@ from tokenmill.executors.gangs.fabric import TRANSPORT_KEY
 from tokenmill.executors.job import Task
 from tokenmill.executors.worker import VISIBLE_GPUS
 from tokenmill.kernels.jit import reporting_compilations
-from tokenmill.parallel.devices import choose_dtype, describe
+from tokenmill.parallel.devices import choose_dtype, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.compute_settings import compute_settings
@@ -39,7 +39,7 @@ def check_rank(config: DoctorConfig, task: Task) -> None:
     with journal.check("node/device", is_fatal=True) as facts:
         device = _own_device(task)
         dtype = choose_dtype(config.dtype, device)
-        task.log.info("%s", describe(device, dtype))
+        log_device(task.log, device, dtype)
         facts.update(node_checks.device_facts(device, dtype))
     own = json.dumps([journal.record.node, facts.get("free_bytes", 0)]).encode()
     nodes, free_bytes = zip(*map(json.loads, task.world.all_gather(own)), strict=True)

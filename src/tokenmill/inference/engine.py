@@ -486,9 +486,7 @@ def task_engine(config: EngineConfig, task: Task) -> EngineConfig:
     if config.device == "auto" or config.device.startswith("cuda"):
         choose_task_device(config.device, task)
     config = resolve_engine(config, task.local_rank)
-    task.log.info(
-        "%s", devices.describe(torch.device(config.device), DTYPES[config.dtype], plain=config.plain)
-    )
+    devices.log_device(task.log, torch.device(config.device), DTYPES[config.dtype], plain=config.plain)
     return config
 
 

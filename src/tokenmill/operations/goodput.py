@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.executors.evidence.earlier import recover_step
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import JobStatus, State
 from tokenmill.executors.training_status import TrainingStatus, read_training_statuses, training_status_url
@@ -34,7 +35,6 @@ PARTS = {
 }
 """Part of the wall-clock time -> its label."""
 _NAME = re.compile(r".*-s(\d+)r(\d+)(?:n(\d+))?")
-_PROGRESS = re.compile(r"step (\d+) of \d+(, [^;]*)?")
 _ORDERLY = ("done", "late", "stopped")
 """Outcomes of attempts that spend their last seconds on saving."""
 
@@ -183,15 +183,15 @@ def summarize(attempts: Sequence[Attempt], state: State, now: float) -> Training
 
 def update_message(status: JobStatus, training: TrainingView | None) -> JobStatus:
     """Return a job's status with the step of its training, whose line of progress is written less often."""
-    match = _PROGRESS.match(status.message)
-    if training is None or match is None or int(match[1]) == training.step:
+    step, rest = recover_step(status.message)
+    if training is None or step is None or step == training.step:
         return status
     text = f"step {training.step} of {training.num_steps}"
     if training.reward is not None:
         text += f", reward {training.reward:.4g}"
     elif training.loss is not None:
         text += f", loss {training.loss:.4g}"
-    return replace(status, message=text + status.message[match.end() :])
+    return replace(status, message=text + rest)
 
 
 def _split(attempts: Sequence[Attempt], kept_step: int) -> dict[str, float]:

@@ -1,6 +1,7 @@
 """Device and dtype of a job: by default the GPU that it has, in bfloat16."""
 
 import contextlib
+import logging
 from collections.abc import Iterator
 
 import torch
@@ -160,3 +161,8 @@ def describe(device: torch.device, dtype: torch.dtype, *, plain: bool = False) -
     model = f" ({torch.cuda.get_device_name(device)})" if device.type == "cuda" else ""
     mode = ", plain mode" if plain else ""
     return f"device {device}{model}, dtype {dtype_name(dtype)}{mode}"
+
+
+def log_device(log: logging.Logger, device: torch.device, dtype: torch.dtype, *, plain: bool = False) -> None:
+    """Log a task's device and dtype, for the first line of its attempt's log."""
+    log.info("%s", describe(device, dtype, plain=plain), extra={"device": str(device)})

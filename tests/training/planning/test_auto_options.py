@@ -24,6 +24,7 @@ def test_float32_on_a_cpu_is_logged_first(
     with caplog.at_level(logging.INFO):
         one(tmp_path, inputs, changed(dtype="auto", num_steps=3))
     assert caplog.messages[0] == "device cpu, dtype float32"
+    assert caplog.records[0].device == "cpu"
     assert dtypes(tmp_path, 3) == ("float32", torch.float32)
 
 

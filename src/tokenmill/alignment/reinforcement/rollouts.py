@@ -51,7 +51,7 @@ from tokenmill.inference.gpu.first_step import EngineCheck
 from tokenmill.inference.vllm_config import VllmConfig
 from tokenmill.inference.vllm_server import VllmServer
 from tokenmill.kernels.checking.fast_paths import job_scope, turn_off
-from tokenmill.parallel.devices import choose_dtype, describe, dtype_name
+from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.parts import divide
 from tokenmill.tokens.files import load_tokenizer
@@ -311,7 +311,7 @@ def run(config: RolloutsConfig, task: Task) -> None:
 def _open_engine(training: OnPolicyConfig, task: Task, tokenizer: Tokenizer | None) -> Iterator[_LoadPolicy]:
     device = choose_task_device(training.device, task)
     dtype = choose_dtype(training.dtype, device)
-    task.log.info("%s", describe(device, dtype, plain=training.plain))
+    log_device(task.log, device, dtype, plain=training.plain)
     options = EngineConfig(device=str(device), dtype=dtype_name(dtype))
     num_parts = training.rollouts.num_parts
     check = EngineCheck(task, is_wanted=training.check_first_step)

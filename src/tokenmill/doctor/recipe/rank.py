@@ -27,7 +27,7 @@ from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.kernels.checking.verdicts import forcing_checks
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
-from tokenmill.parallel.devices import choose_dtype, describe, dtype_name
+from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
@@ -88,7 +88,7 @@ def _check_alignment(job: AlignmentJob, models: Mapping[str, TransformerConfig],
     assert isinstance(options, ModelOptions)
     device = choose_task_device(options.device, task)
     dtype = choose_dtype(options.dtype, device)
-    task.log.info("%s", describe(device, dtype, plain=options.plain))
+    log_device(task.log, device, dtype, plain=options.plain)
     chosen: dict[str, Any] = {"dtype": dtype_name(dtype), "check_first_step": True}
     options = replace(options, **chosen)
     allow_varying_sizes(device)

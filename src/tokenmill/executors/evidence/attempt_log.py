@@ -9,14 +9,12 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
+from tokenmill.executors.evidence.earlier import recover_device
 from tokenmill.executors.failures import error_class
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.object_store.beneath import open_unless_link
 
 __all__: list[str] = []
-
-_DEVICE = "device "
-"""Beginning of the message in which an entry states its device and dtype."""
 
 
 @contextmanager
@@ -71,6 +69,7 @@ class _DeviceInFirstLine(logging.Filter):
     """Moves an entry's first message about its device to the end of the log's first line.
 
     That line is written before the entry is imported, so that an attempt which dies early has a log too.
+    The message is the one with ``extra={"device": ...}``.
     """
 
     def __init__(self, folder: JobFolder, handler: "logging.StreamHandler[Any]", rank: int) -> None:
@@ -81,7 +80,9 @@ class _DeviceInFirstLine(logging.Filter):
         if self._is_moved or record.name != "tokenmill.task":
             return True
         try:
-            if not (text := record.getMessage()).startswith(_DEVICE):
+            text = record.getMessage()
+            device = str(getattr(record, "device", "")) or recover_device(text)
+            if not device:
                 return True
             self._is_moved = True
             self._extend_first_line(f", {self._folder.redactor.text(text)}")
@@ -89,7 +90,7 @@ class _DeviceInFirstLine(logging.Filter):
             return True
         resources = self._folder.job.resources
         gpus = [part.gpus for part in resources.parts for _ in range(part.ranks)]
-        if text.startswith(f"{_DEVICE}cpu") and (gpus[self._rank] if gpus else resources.gpus):
+        if device.partition(":")[0] == "cpu" and (gpus[self._rank] if gpus else resources.gpus):
             logging.getLogger(record.name).warning(
                 "this job asks for a GPU but computes on the CPU: its config says so, no GPU is visible, "
                 "or torch is a build without CUDA"

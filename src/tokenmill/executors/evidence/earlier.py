@@ -1,4 +1,7 @@
-"""The fields that records of releases before 0.5.0 lack, recovered from their messages and names.
+"""Facts that released code states only in messages and names, recovered from them.
+
+These are fields that records of releases before 0.5.0 lack, the device as custom entries were told to log it,
+and the step in a training's line of progress, which is only displayed.
 
 Only this module reads tokenmill's own messages. Their words are those of released code, and so are fixed.
 """
@@ -13,6 +16,8 @@ PEER_LOSS_PREFIX = "GangError: "
 """Frozen code of those releases recognises a rank that only lost its peers by this beginning."""
 _TYPE = re.compile(r"(?:rank \d+ of \d+ on \S+: )?(\w+): ")
 _GANG_ATTEMPT = re.compile(r"-s(\d+)r(\d+)(?:n(\d+))?$")
+_DEVICE_LINE = re.compile(r"device ([^\s,]+)")
+_STEP_LINE = re.compile(r"step (\d+) of \d+(, [^;]*)?")
 
 
 def recover_error_fields(message: str) -> dict[str, Any]:
@@ -35,6 +40,28 @@ def summary(error: str) -> str:
     """Return an error with its details on one line of limited length."""
     lines = [line.strip() for line in error.splitlines() if not line.startswith(("  where:", "  fix:"))]
     return "; ".join(filter(None, lines))[:MAX_SUMMARY_CHARACTERS]
+
+
+def recover_device(message: str) -> str:
+    """Return the device that a custom entry's message begins with; empty for other messages.
+
+    >>> recover_device("device cuda:0, dtype bfloat16"), recover_device("the device is full")
+    ('cuda:0', '')
+    """
+    match = _DEVICE_LINE.match(message)
+    return match[1] if match else ""
+
+
+def recover_step(message: str) -> tuple[int | None, str]:
+    """Return the step of a training's line of progress, and the text after that line; None for other texts.
+
+    >>> recover_step("step 20 of 400, loss 7.100; a rank failed"), recover_step("starting vLLM")
+    ((20, '; a rank failed'), (None, 'starting vLLM'))
+    """
+    match = _STEP_LINE.match(message)
+    if match is None:
+        return None, message
+    return int(match[1]), message[match.end() :]
 
 
 def recover_place_in_launch(attempt: str) -> tuple[int, ...]:

@@ -9,7 +9,7 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
-from tokenmill.parallel.devices import DTYPES, choose_dtype, describe, dtype_name
+from tokenmill.parallel.devices import DTYPES, choose_dtype, dtype_name, log_device
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.checkpointing.previous_run import dtype_of, find_previous_run
 from tokenmill.training.planning.fitting import MAX_SHARE, fitted
@@ -63,7 +63,7 @@ def choose_options(
     continued = _continued_dtype(config, task, identity) if is_open else ""
     own = continued if continued in DTYPES else dtype_name(choose_dtype(config.dtype, world.device))
     config = replace(config, dtype=gather_objects(own, world.everyone)[0])
-    task.log.info("%s", describe(world.device, DTYPES[config.dtype], plain=config.plain))
+    log_device(task.log, world.device, DTYPES[config.dtype], plain=config.plain)
     gpus = gather_gpu_limits(task, world, wants_triton=config.triton and not config.plain)
     if gpus is None:
         return config, None

@@ -310,7 +310,7 @@ def _predicted(config: SizingConfig, training: TrainerConfig) -> _Choice:
 
 def _fastest(config: SizingConfig, task: Task, training: TrainerConfig) -> _Choice:
     """Return the training with the thread count and the dtype that are fastest here."""
-    from tokenmill.parallel.devices import choose_dtype, cpu_has_bfloat16, describe  # torch takes seconds
+    from tokenmill.parallel.devices import choose_dtype, cpu_has_bfloat16, log_device  # torch takes seconds
     from tokenmill.parallel.gpu_check import choose_task_device
 
     device = choose_task_device(config.device, task)
@@ -322,7 +322,7 @@ def _fastest(config: SizingConfig, task: Task, training: TrainerConfig) -> _Choi
     if device.type == "cpu" and cpu_has_bfloat16():
         short = _measured(config, task, replace(best.config, dtype="bfloat16"))
         best = max(best, short, key=lambda choice: choice.speed)
-    task.log.info("%s", describe(device, choose_dtype(best.config.dtype, device)))
+    log_device(task.log, device, choose_dtype(best.config.dtype, device))
     return best
 
 
