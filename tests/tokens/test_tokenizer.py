@@ -9,7 +9,6 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -137,14 +136,23 @@ def test_without_gigatoken_the_ids_are_the_same(
     assert slow.encode_batch(ODD) == tokenizer.encode_batch(ODD)
 
 
+@pytest.mark.parametrize(("num_copies", "unused"), [(1, "encode_batch"), (10, "encode_batch_list")])
+def test_small_and_large_batches_take_their_own_way_to_the_same_ids(
+    tokenizer, monkeypatch, num_copies, unused
+):
+    monkeypatch.setattr(f"gigatoken.Tokenizer.{unused}", None)
+    batch = ODD * num_copies
+    assert tokenizer.encoder == "gigatoken"
+    assert tokenizer.encode_batch(batch) == tokenizer._encode_exact(batch)
+
+
 def test_an_encoder_that_disagrees_is_not_used(tokenizer: Tokenizer, monkeypatch: pytest.MonkeyPatch) -> None:
     import gigatoken
 
     def wrong(self: object, inputs: list[str], *, parallel: bool) -> object:
-        content = SimpleNamespace(data=np.ones(len(inputs), np.uint32))
-        return SimpleNamespace(layout=SimpleNamespace(offsets=np.arange(len(inputs) + 1), content=content))
+        return [[1] for _ in inputs]
 
-    monkeypatch.setattr(gigatoken.Tokenizer, "encode_batch", wrong)
+    monkeypatch.setattr(gigatoken.Tokenizer, "encode_batch_list", wrong)
     slow = Tokenizer(tokenizer.data)
     assert slow.encoder == "tokenizers"
     assert "other ids than tokenizers for 7 of 7 texts" in slow.encoder_note

@@ -34,6 +34,10 @@ _MAX_CACHE_BYTES = 256 << 20
 _MIN_CACHE_BYTES = 64 << 20
 _MAX_CACHE_BYTES_PER_CHARACTER = 2
 """A cache that grows faster holds words that do not repeat, so it gets only the smaller budget."""
+_MAX_LIST_CHARACTERS = 1 << 14
+"""Smaller batches come as lists. Arrays cost 0.2 ms a call, and 0.2 s for importing ``awkward``."""
+_CHARACTERS_PER_TEXT = 64
+"""The cost of converting one more list."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -164,7 +168,10 @@ class FastEngine:
         if not texts:
             return Encoded.of([])
         self._limit_cache()
-        self._num_characters += sum(map(len, texts))
+        num_characters = sum(map(len, texts))
+        self._num_characters += num_characters
+        if num_characters + len(texts) * _CHARACTERS_PER_TEXT <= _MAX_LIST_CHARACTERS:
+            return Encoded.of(self._encoder.encode_batch_list(list(texts), parallel=False))
         layout = self._encoder.encode_batch(list(texts), parallel=False).layout
         offsets = np.asarray(layout.offsets, dtype=np.int64)
         ids = np.asarray(layout.content.data)[offsets[0] : offsets[-1]]
