@@ -2,7 +2,6 @@
 
 import atexit
 import contextlib
-import copy
 import fcntl
 import functools
 import gc
@@ -20,7 +19,6 @@ from typing import Any
 
 import hypothesis
 import pytest
-import typer.main
 from folder_times import FolderTimes
 from hypothesis.internal.conjecture import providers
 from own_home import enter_empty_home, remove_downloads
@@ -28,11 +26,12 @@ from slow_parts import choose_part
 from worker_areas import AreaScheduling
 
 from tokenmill import storage, telemetry
-from tokenmill.executors.frozen import archives
 
 collect_ignore = ["support"]
+pytest_plugins = ["shortcuts"]
 
 HOME = enter_empty_home()
+(HOME / ".tokenmill-test-bytecode").mkdir()  # see tools/lib/quick_children.py
 
 # a relative path that is missing would be tried on the Hub; the fixture hub allows its mock
 os.environ["HF_HUB_OFFLINE"] = "1"
@@ -236,44 +235,6 @@ def empty_cache(downloads: Path) -> Iterator[None]:
     remove_downloads(HOME)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(language_id, "obtain_archive", obtain_once)
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def commands_built_once() -> Iterator[None]:
-    """Typer builds the parsers of all imported commands for each call, which costs more than most calls."""
-    build = typer.main.get_command_from_info
-    commands = {}
-
-    def build_once(command_info: Any, **options: Any) -> Any:
-        if command_info not in commands:
-            commands[command_info] = build(command_info, **options)
-        return copy.copy(commands[command_info])  # a command remembers the help option of its first call
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(typer.main, "get_command_from_info", build_once)
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def source_read_once() -> Iterator[None]:
-    """Every run on SLURM freezes all of tokenmill; tests that edit it start processes on a copy."""
-    read_once = functools.cache(archives.tokenmill_files)
-    with pytest.MonkeyPatch.context() as patch:
-        for module in ("snapshot", "updates"):
-            patch.setattr(f"tokenmill.executors.frozen.{module}.tokenmill_files", lambda: dict(read_once()))
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def no_waiting_for_the_disk() -> Iterator[None]:
-    """No test cuts the power, so in pytest's own processes fsync only checks its descriptor."""
-
-    def check(descriptor: Any) -> None:
-        os.fstat(descriptor if isinstance(descriptor, int) else descriptor.fileno())
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(os, "fsync", check)
         yield
 
 

@@ -22,6 +22,7 @@ from tokenmill.parallel.mesh import Mesh
 SECONDS = 120.0
 COMPILE_SECONDS = 1500.0
 """For programs that call torch.compile, which takes minutes with an empty cache on a busy machine."""
+_IDLE_SECONDS = 3.0
 
 
 class Ranks:
@@ -105,6 +106,8 @@ def _serve(rank: int, pipe: "multiprocessing.connection.Connection[Any, Any]") -
     warnings.filterwarnings("ignore", "The .grad attribute of a Tensor that is not a leaf", UserWarning)
     warnings.filterwarnings("ignore", "`torch.jit.script_method` is deprecated", DeprecationWarning)
     while True:
+        if not pipe.poll(_IDLE_SECONDS):
+            gc.collect()  # the threads of a gloo group that is garbage would keep polling
         try:
             program, arguments = pipe.recv()
         except EOFError:
