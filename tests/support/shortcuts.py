@@ -25,6 +25,15 @@ def pytest_configure(config):
     patch.setattr("_pytest.logging.catching_logs", RootLogCapture)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collect_file(file_path):
+    """Let doctest import and search only the modules that have an example."""
+    collectors = yield
+    if file_path.suffix != ".py" or b">>>" in file_path.read_bytes():
+        return collectors
+    return [collector for collector in collectors if type(collector).__name__ != "DoctestModule"]
+
+
 class RootLogCapture:
     """Captures what reaches the root logger, as pytest 9.0 does.
 

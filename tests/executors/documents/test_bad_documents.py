@@ -154,6 +154,7 @@ def test_kills_from_outside_skip_nothing(tmp_path):
 
 
 def test_compiling_a_kernel_is_no_stall(tmp_path, monkeypatch):
+    monkeypatch.setattr(compiling.system, "CAN_FORK", True)
     monkeypatch.setattr(compiling, "start_child", lambda work: 0)
     monkeypatch.setattr(compiling, "wait_for_child", lambda child: time.sleep(1.5))
     cache = compiling.ForkingCache(Mock(**{"_cache.load_overload.return_value": None}))
