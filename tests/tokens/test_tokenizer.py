@@ -140,10 +140,17 @@ def test_without_gigatoken_the_ids_are_the_same(
 def test_small_and_large_batches_take_their_own_way_to_the_same_ids(
     tokenizer, monkeypatch, num_copies, unused
 ):
+    fresh = Tokenizer(tokenizer.data)
     monkeypatch.setattr(f"gigatoken.Tokenizer.{unused}", None)
     batch = ODD * num_copies
-    assert tokenizer.encoder == "gigatoken"
-    assert tokenizer.encode_batch(batch) == tokenizer._encode_exact(batch)
+    assert fresh.encode_batch(batch) == fresh._encode_exact(batch)
+    assert fresh.encoder == "gigatoken"
+
+
+def test_a_small_sample_checks_the_way_of_large_batches(tokenizer, monkeypatch):
+    fresh = Tokenizer(tokenizer.data)
+    monkeypatch.setattr("gigatoken.Tokenizer.encode_batch_list", None)
+    assert fresh.check(ODD) == 0
 
 
 def test_an_encoder_that_disagrees_is_not_used(tokenizer: Tokenizer, monkeypatch: pytest.MonkeyPatch) -> None:

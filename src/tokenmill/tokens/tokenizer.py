@@ -130,7 +130,7 @@ class Tokenizer:
         elif sum(not each.startswith(("<", r"\[")) for each in known) > _MAX_ADDED_WORDS:
             self._disable_fast("gigatoken lacks added tokens, and this tokenizer has many")
         else:
-            self.check(_PROBES)
+            self._compare(_PROBES)
 
     @classmethod
     def load(cls, url: str, *, end_token: str = "") -> "Tokenizer":
@@ -156,6 +156,10 @@ class Tokenizer:
         """Count the texts that the two packages encode differently; if any, disable the fast one."""
         if self._fast is None:
             return 0
+        self._fast.may_use_lists = False  # a small sample must take the way of the batches that follow it
+        return self._compare(texts)
+
+    def _compare(self, texts: Sequence[str]) -> int:
         exact = Encoded.of(self._encode_exact(texts))
         fast = self._encode_fast(texts)
         different = sum(

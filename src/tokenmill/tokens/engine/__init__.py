@@ -126,11 +126,15 @@ class FastEngine:
 
     The package keeps every distinct word, and can neither report nor clear that cache. So the encoder is
     replaced by the result of ``renew`` when the process has grown by a budget. That changes no id.
+
+    Attributes:
+        may_use_lists: small batches take the package's call for lists, and not that for arrays.
     """
 
     def __init__(self, encoder: Any, renew: Callable[[], Any] | None = None) -> None:
         self._encoder = encoder
         self._renew = renew
+        self.may_use_lists = True
         self._start_budget()
 
     def _start_budget(self) -> None:
@@ -170,7 +174,8 @@ class FastEngine:
         self._limit_cache()
         num_characters = sum(map(len, texts))
         self._num_characters += num_characters
-        if num_characters + len(texts) * _CHARACTERS_PER_TEXT <= _MAX_LIST_CHARACTERS:
+        is_small = num_characters + len(texts) * _CHARACTERS_PER_TEXT <= _MAX_LIST_CHARACTERS
+        if is_small and self.may_use_lists:
             return Encoded.of(self._encoder.encode_batch_list(list(texts), parallel=False))
         layout = self._encoder.encode_batch(list(texts), parallel=False).layout
         offsets = np.asarray(layout.offsets, dtype=np.int64)
