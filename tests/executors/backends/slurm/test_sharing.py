@@ -405,8 +405,9 @@ def test_a_node_reserves_only_its_part_of_a_partner(tmp_path):
 def test_a_shared_allocation_keeps_the_cores_that_it_was_sized_for(cpus, tmp_path, monkeypatch):
     sizes = dict.fromkeys(("n1", "n2"), NodeSize(24, 10**10, 4))
     monkeypatch.setattr(group_driver, "HeldAllocation", lambda *_: SimpleNamespace(nodes=sizes))
-    executor = group_driver._GroupExecutor({"site": {"name": "s"}, "node": plain(sizes["n1"]), "token": "aa"})
-    trainer = replace(make_job(tmp_path, "t", ranks=8, resources={"gpus": 1, "cpus": cpus}), sized=("cpus",))
+    record = {"site": {"name": "s"}, "node": plain(sizes["n1"]), "token": "aa", "cpus": {"t": cpus}}
+    executor = group_driver._GroupExecutor(record)
+    trainer = replace(make_job(tmp_path, "t", ranks=8, resources={"gpus": 1}), sized=("cpus",))
     sampler = make_job(tmp_path, "s", count=4, resources={"cpus": 4}, trainer="t")
     nodes = lay_out(make_recipe(trainer, sampler), str(tmp_path / "run"))
     for node in nodes.values():

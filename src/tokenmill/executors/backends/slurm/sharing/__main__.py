@@ -35,12 +35,13 @@ class _GroupExecutor(AllocationExecutor):
         super().__init__(build(Site, record["site"], "allocation.json"))
         self.held = HeldAllocation(self.site, NodeSize(**record["node"]))
         self._token = record["token"]
+        self._cpus: Mapping[str, int] = record.get("cpus", {})  # earlier releases record none
         # Only SLURM ends this driver, and its KillWait or GraceTime may leave the time for a checkpoint.
         self._gang_grace_seconds = max(self._gang_grace_seconds, self.site.signal_seconds)
 
     def choose_cores(self, job: Job, partners: Sequence[Job]) -> int:
-        """Keep the cores that the run's driver has chosen; the allocation was sized for them."""
-        return job.resources.cpus
+        """Keep the cores that the allocation was sized for; a later driver resets those in job.yaml."""
+        return self._cpus.get(job.name) or super().choose_cores(job, partners)
 
     def _record(self, launch: Launch) -> None:
         _log.info("job %s starts %d tasks; see %s", launch.folder.job.name, launch.num_tasks, launch.url)

@@ -101,6 +101,7 @@ class GroupRequest:
             "awaited": [
                 jobs[name].node.folder.url for name in sorted(parents - nodes.keys()) if name in jobs
             ],
+            "cpus": {each.folder.job.name: each.asked.cpus for each in self.launches},
             "num_nodes": self.num_nodes,
             "node": asdict(self.node),
             "time_seconds": self.time_seconds,
