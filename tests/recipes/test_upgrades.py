@@ -193,3 +193,11 @@ def test_a_run_that_run_recipe_began_keeps_the_lists_of_its_installation(command
 def test_a_run_that_was_interrupted_after_its_record_begins_anew(command):
     record_choices(str(Path("run").absolute()), None)
     assert again("web", command) == again("web", command, "other")
+
+
+def test_a_run_that_run_recipe_began_does_not_take_a_set_value_for_an_old_default(command):
+    job = "{entry: tokenmill.data.pipeline.run, inputs: {documents: texts}, config: {blocks: [{kind: pii}]}}"
+    Path("mine.yaml").write_text(f"name: mine\ninputs: {{texts: in.jsonl}}\njobs: {{clean: {job}}}")
+    begun = begin_as_run_recipe(recipes.load_recipe("mine.yaml", ["jobs.clean.config.blocks.pii.version=1"]))
+    assert record("mine.yaml", []) == again("mine.yaml", [], "other") != begun
+    assert read_record("run").choices.edition == EDITION

@@ -40,11 +40,12 @@ def load_for_run(path: str, overrides: Sequence[str], run_dir: str) -> tuple[Rec
     choices = record.choices or RunChoices()
     is_certain = True
     if record.choices is None and is_run(run_url):
-        from tokenmill.compat.unrecorded.editions import guess_choices
+        from tokenmill.compat.unrecorded.editions import guess_choices, guess_current_choices
 
-        # A run that run_recipe began has had a record from the start, and so has no earlier jobs.
-        folder_names = record.earlier_jobs or storage.list_names(storage.join(run_url, "jobs"))
-        choices, is_certain = guess_choices(url, parsed, run_url, folder_names)
+        if record.earlier_jobs:
+            choices, is_certain = guess_choices(url, parsed, run_url, record.earlier_jobs)
+        else:  # run_recipe began the run, which has had a record from the start
+            choices = guess_current_choices(url, parsed, run_url)
     with _each_warning_once():
         recipe = _load_with_choices(url, parsed, run_url, choices)
     if record.earlier_jobs:

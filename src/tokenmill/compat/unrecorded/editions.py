@@ -16,7 +16,7 @@ from tokenmill.executors.graph import lay_out
 from tokenmill.executors.record.fields import RunChoices
 from tokenmill.executors.record.files import is_job
 from tokenmill.recipes import begun
-from tokenmill.recipes.editions import file_of_edition, has_new_defaults
+from tokenmill.recipes.editions import EDITION, file_of_edition, has_new_defaults
 from tokenmill.recipes.loading import load_edition, select_understood
 
 __all__: list[str] = []
@@ -83,6 +83,13 @@ def guess_choices(
         len(each.folders.intersection(earlier_jobs)) for each in candidates if each.folders != best.folders
     ]
     return best.choices, len(best.folders.intersection(earlier_jobs)) > max(rivals, default=0)
+
+
+@_without_warnings()
+def guess_current_choices(url: str, overrides: Sequence[Override], run_url: str) -> RunChoices:
+    """Return the choices of a run that ``run_recipe`` began, whose recipe was loaded in today's edition."""
+    found = _try_edition(url, overrides, run_url, EDITION)
+    return found.choices if found else RunChoices()
 
 
 def _try_edition(url: str, overrides: Sequence[Override], run_url: str, edition: int) -> _Candidate | None:
