@@ -139,7 +139,11 @@ def _read_setting(site: Site, name: str) -> tuple[str, str]:
         return site.variables[name], f"`variables` in site {site.name}"
     exported = _parse_export(site)
     found = (user_variable(name) if exported.keys() & {"ALL", name} else ""), "your shell"
-    if (value := exported.get(name)) is not None:
+    value = exported.get(name)
+    # sbatch merges the words from left to right, although its manual says that ALL always wins.
+    words = list(exported)
+    is_overwritten = value is not None and found[0] and "ALL" in words[words.index(name) :]
+    if value is not None and not is_overwritten:
         found = value, f"the flag `export` in site {site.name}"
     for command in re.split(r"\n|;\s", "\n".join(site.setup)):
         if (match := _COMMAND.match(command)) is None:
