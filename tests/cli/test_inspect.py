@@ -101,3 +101,27 @@ def test_lines_that_were_taken_out_are_shown(tmp_path: Path) -> None:
     assert "Removed lines" in page
     assert re.search(r"Share &lt;this&gt; page\.</td>\s*<td[^>]*>4</td>", page)
     assert "Kept documents" not in page
+
+
+def test_the_tokens_of_a_moved_run_are_shown(tmp_path: Path) -> None:
+    (tmp_path / "in.jsonl").write_text(json.dumps({"text": GOOD}) + "\n")
+    tokenizer = Job(
+        name="tokenizer",
+        entry="tokenmill.data.tokenize.run_train",
+        config={"vocab_size": 260},
+        inputs={"documents": "texts"},
+        sharding=Sharding(mode="whole"),
+    )
+    tokens = Job(
+        name="tokens",
+        entry="tokenmill.data.tokenize.run",
+        inputs={"documents": "texts", "tokenizer": "tokenizer.tokenizer"},
+        sharding=Sharding(over="documents"),
+    )
+    recipe = Recipe(name="r", inputs={"texts": (str(tmp_path / "in.jsonl"),)}, jobs=(tokenizer, tokens))
+    run_recipe(recipe, str(tmp_path / "run"), LocalExecutor())
+    (tmp_path / "run").rename(tmp_path / "moved")
+    (tmp_path / "in.jsonl").unlink()
+    code, text = say(str(tmp_path / "moved"))
+    assert code == 0, text
+    assert ".tokens, document 0" in (tmp_path / "moved/inspect.html").read_text()

@@ -1,11 +1,16 @@
 """Documents as the model will see them, with token and document boundaries."""
 
+import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
+from tokenmill import storage
+from tokenmill.errors import InputError
 from tokenmill.executors.ledger import JobFolder, input_files
 from tokenmill.executors.quota.marks import released_ports
+from tokenmill.executors.record.files import is_job
+from tokenmill.executors.sources import Source
 from tokenmill.html.markup import Html, join, tag
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import TokenShard
@@ -20,6 +25,7 @@ STYLE = """
   background: color-mix(in srgb, var(--p1) 22%, transparent) }
 """
 _MAX_FILES, _MAX_TOKENS = 20, 400
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,11 +59,26 @@ def token_views(name: str, folder: JobFolder, num_documents: int) -> list[TokenV
 
 
 def _tokenizer_of(folder: JobFolder) -> Tokenizer | None:
+    missing = []
     for name, source in folder.sources.items():
-        files = input_files(source, name)
+        try:
+            files = input_files(_move_to_run(source, folder.run_url), name)
+        except InputError as error:  # the documents may be gone, and only the tokenizer is needed
+            missing.append(f"input {name}: {error}")
+            continue
         if any(file.name.endswith("tokenizer.json") for file in files):
             return load_tokenizer(files)
+    if missing:
+        _log.warning("the tokens of job %s are not shown: %s", folder.job.name, "\n".join(missing))
     return None
+
+
+def _move_to_run(source: Source, run_url: str) -> Source:
+    """Return a source with its job's folder in this run, which may have moved since it was recorded."""
+    if not source.folder:
+        return source
+    moved = storage.join(run_url, "jobs", source.folder.rpartition("/")[2])
+    return replace(source, folder=moved) if is_job(moved) else source
 
 
 def _view(
