@@ -22,7 +22,8 @@ from tokenmill.executors.plan import load_header
 from tokenmill.executors.planning.hardware import read_run_hardware
 from tokenmill.executors.planning.sweep import recorded_sweep
 from tokenmill.executors.ports import ports_of, role_of_entry
-from tokenmill.executors.record.files import has_manifest, locate_run_file
+from tokenmill.executors.record.fields import STORED_PREFIX
+from tokenmill.executors.record.files import has_manifest, is_run, locate_run_file
 from tokenmill.executors.record.stored import read_record
 from tokenmill.executors.run_state import folders_of, read_run
 from tokenmill.recipes.building import recipe_of_run
@@ -99,8 +100,44 @@ def _read_places(recipe: Recipe, overrides: Sequence[config.Override]) -> dict[s
             raise config.unknown(
                 "input", name, [key for key, urls in recipe.inputs.items() if urls], override.origin
             )
+        if name.startswith(STORED_PREFIX):
+            paths = [f"{path}:{_name_result(name)}" if is_run(path) else path for path in paths]
         places[name] = paths
     return places
+
+
+def _name_result(name: str) -> str:
+    """Return the ``job.port`` for which the input ``stored:job:port`` stands."""
+    return name.removeprefix(STORED_PREFIX).replace(":", ".")
+
+
+def _suggest_place(name: str) -> str:
+    """Return the option that gives the new place of an input."""
+    place = f"FOLDER:{_name_result(name)}" if name.startswith(STORED_PREFIX) else "PATH"
+    return f"--set {shlex.quote(f'inputs.{name}={place}')}"
+
+
+def _missing_input(job: str, name: str, missing: Mapping[str, str]) -> InputError:
+    """Return the error for the input ``name``, given the URLs of all missing inputs by their names."""
+    if not name.startswith(STORED_PREFIX):
+        return InputError(
+            f"the input {name!r} is not there",
+            where=f"job {job}",
+            got=missing[name],
+            fix=_suggest_place(name),
+        )
+    original = missing[name].rpartition(":")[0]
+    options = [
+        _suggest_place(key)
+        for key, url in missing.items()
+        if key.startswith(STORED_PREFIX) and url.startswith(f"{original}:")
+    ]
+    return InputError(
+        "this repetition needs its original run, whose stored results are not there",
+        where=f"job {job}",
+        expected=missing[name],
+        fix=f"{' '.join(options)}, where FOLDER is the new place of {original}; or repeat that run itself",
+    )
 
 
 def _find_shipped_inputs(recipe: Recipe, run_url: str) -> dict[str, list[str]]:
@@ -157,17 +194,16 @@ def _choose_reused(
     for job in recipe.in_order():
         role = role_of_entry(job.entry).name
         lacked = next((name for name in job.inputs.values() if name in missing), "")
-        option = f"--set {shlex.quote(f'inputs.{lacked}=PATH')}"
         if job.name in asked:
             reasons[job.name] = "--reuse names it"
         elif role == "size" and job.name in complete:
             reasons[job.name] = "the size of a model may follow from the speed of the machine"
         elif lacked and job.name in complete and role not in _TRAININGS:
-            reasons[job.name] = f"{missing[lacked]} is not here ({option} gives its new place)"
-        elif lacked:
-            raise InputError(
-                f"the input {lacked!r} is not there", where=f"job {job.name}", got=missing[lacked], fix=option
+            reasons[job.name] = (
+                f"{missing[lacked]} is not here ({_suggest_place(lacked)} gives its new place)"
             )
+        elif lacked:
+            raise _missing_input(job.name, lacked, missing)
     return reasons
 
 
@@ -211,7 +247,7 @@ def _with_stored_results(recipe: Recipe, reused: Mapping[str, JobFolder]) -> Rec
             if parent in reused:
                 folder = reused[parent]
                 text = f"{folder.run_url}:{reference}"
-                sources[key] = f"stored:{parent}:{port}"
+                sources[key] = f"{STORED_PREFIX}{parent}:{port}"
                 inputs[sources[key]] = (text,)
                 results[text] = Result(folder=folder.url, identity=folder.record["identity"], port=port)
             elif reference in recipe.inputs:
