@@ -17,6 +17,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.inputs.finder import HOME, use_input_home
 from tokenmill.executors.job import Recipe
+from tokenmill.executors.record.stored import read_record
 from tokenmill.executors.run_state import read_run
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.upgrades import load_for_run
@@ -65,6 +66,13 @@ def read_command(run_dir: str) -> SavedCommand:
     name = read_run(run_dir)["name"]
     url = storage.join(run_dir, _FILE)
     if not storage.exists(url):
+        if original := read_record(run_dir).repeats:
+            raise ConfigError(
+                "the options of a repetition cannot be changed",
+                where=run_dir,
+                fix="resume it without --set; for other values, change the run that it repeats: "
+                f"{shlex.join(['tokenmill', 'resume', original])} --set …",
+            )
         raise ConfigError(
             "the run has not saved its command: an earlier release began it, or another command than `run`",
             where=url,
