@@ -19,6 +19,7 @@ from tokenmill.cli import app
 from tokenmill.commit import find_commit
 from tokenmill.executors import attempt
 from tokenmill.executors.control import trust
+from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.record.stored import read_record
 
 ENTRY = """
@@ -332,3 +333,57 @@ def test_only_a_request_writes_outside_the_run():
     assert not Path("out").exists()
     mill("repeat run --write-outside copy")
     assert Path("out/in.txt").exists()
+
+
+def test_a_repetition_names_its_original_and_the_stored_results(monkeypatch):
+    mill("run mine.yaml --run-dir run")
+    mill("repeat run --run-dir again --reuse first")
+    original = Path("run").absolute()
+    assert json.loads(mill("record again --json").stdout)["stored_results"] == [f"{original}:first.text"]
+    assert "stored result" in mill("record again").stdout
+    refusal = mill("resume again --set jobs.second.config.address=a", 1).output
+    assert "options of a repetition cannot be changed" in refusal
+    assert f"tokenmill resume {original} --set" in refusal
+
+    original.rename("moved")
+    monkeypatch.setattr(
+        "tokenmill.recipes.repetition._TRAININGS", (role_of_entry("lost_idea.entry.run").name,)
+    )
+    refusal = mill("repeat again --dry-run", 1).output
+    assert "needs its original run" in refusal
+    option = refusal.partition("fix: ")[2].partition(", where FOLDER")[0]
+    mill(f"repeat again --dry-run {option.replace('FOLDER', 'moved')}")
+    mill("repeat again --run-dir third --set inputs.stored:first:text=moved")
+    assert read_result("third") == "in++"
+
+
+def test_the_modules_that_changed_are_named(package, caplog):
+    (package / "entry.py").write_text(f"{ENTRY}    raise ValueError('a bug')\n")
+    mill("run mine.yaml --run-dir run --set jobs.first.resources.max_attempts=1", 1)
+    (package / "entry.py").write_text(ENTRY)
+    mill("resume run")
+    [row] = [line for line in mill("record run").stdout.splitlines() if "changed modules" in line]
+    assert row.split()[2:] == ["lost_idea/entry.py"]
+    mill("repeat run --dry-run")
+    assert "continued with changed modules (lost_idea/entry.py), which" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        "{entry: lost_idea.entry.run, inputs: {text: text}}",
+        "{entry: tokenmill.data.pipeline.run, inputs: {source: text}, "
+        "config: {blocks: [{kind: lost_idea.keys.Keep}]}}",
+    ],
+    ids=["entry", "block"],
+)
+def test_resume_names_the_archive_of_a_module_that_is_gone(job, package):
+    (package / "keys.py").write_text(
+        "from dataclasses import dataclass\n@dataclass(frozen=True)\nclass Keep:\n"
+        "    def judge(self, document): return True\n"
+    )
+    Path("mine.yaml").write_text(f"{RECIPE.partition('  first')[0]}  only: {job}")
+    mill("run mine.yaml --run-dir run")
+    shutil.rmtree(package)
+    [archive] = Path("run/sources").absolute().glob("sources-*.zip")
+    assert f"unzip {archive}" in mill("resume run", 1).output

@@ -10,7 +10,8 @@ from tokenmill.api.saved_command import read_command
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.changes import describe_changes
-from tokenmill.executors.record.fields import RunRecord, RunSoftware
+from tokenmill.executors.record.fields import STORED_PREFIX, RunRecord, RunSoftware
+from tokenmill.executors.record.repeating import list_changed_modules
 from tokenmill.executors.record.software import MAIN_PACKAGES, locate_archive, read_task_packages
 from tokenmill.executors.record.stored import read_record
 from tokenmill.executors.run_state import read_run
@@ -37,13 +38,26 @@ def record(run_dir: RunArgument, *, output: Output) -> None:
             fix="without --quiet, this command shows what is known",
         )
     typed = _describe_command(run_url)
-    rows = [("last command", typed), ("repeats", found.repeats), *_list_choices(found)]
+    inputs = run["recipe"]["inputs"]
+    stored = [url for name, urls in inputs.items() if name.startswith(STORED_PREFIX) for url in urls]
+    rows = [("last command", typed), ("repeats", found.repeats)]
+    rows += [("stored result", url) for url in stored]
+    rows += _list_choices(found)
     for index, software in enumerate(found.software):
         since = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(software.since))
         rows += [("continued" if index else "began", since), *_list_software(run_url, software)]
+        if index:
+            changed = list_changed_modules(found.software[index - 1 : index + 1])
+            rows.append(("  changed modules", ", ".join(changed)))
     identities = {job["name"]: job["identity"] for job in run["jobs"]}
     output.show(
-        {"recipe": run["name"], "command": typed, "identities": identities, **plain(found)},
+        {
+            "recipe": run["name"],
+            "command": typed,
+            "identities": identities,
+            "stored_results": stored,
+            **plain(found),
+        },
         lambda: print_table(["recipe", run["name"]], [row for row in rows if row[1]]),
         quiet="\n".join(f"{name}=={version}" for name, version in packages.items() if name != "python"),
     )

@@ -8,7 +8,7 @@ import stat
 import sys
 import tempfile
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tokenmill import storage
@@ -19,7 +19,12 @@ from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.snapshot import write_private
 from tokenmill.executors.job import Job
 from tokenmill.executors.record.fields import RunChoices, RunRecord, RunSoftware
-from tokenmill.executors.record.software import MAIN_PACKAGES, describe_installation, restore_modules
+from tokenmill.executors.record.software import (
+    MAIN_PACKAGES,
+    describe_installation,
+    locate_archive,
+    restore_modules,
+)
 from tokenmill.executors.record.stored import read_record, write_record
 from tokenmill.executors.run_state import folders_of
 
@@ -55,7 +60,9 @@ def choose_software(run_url: str) -> RunSoftware:
             "the run's jobs had several versions of %s, and get the same now", describe_changes(edited)
         )
     elif len(entries) > 1:
-        _log.warning("the run was continued with other software, which `tokenmill record` lists")
+        _log.warning(
+            "the run was continued with %s, which `tokenmill record` lists", _describe_continuation(entries)
+        )
     for name, reason in software.not_stored.items():
         _log.warning("the run has no copy of %s, so it is taken from here: %s", name, reason)
     if changes := _list_differences(software, describe_installation()):
@@ -64,6 +71,22 @@ def choose_software(run_url: str) -> RunSoftware:
             describe_changes(changes),
         )
     return software
+
+
+def list_changed_modules(entries: Sequence[RunSoftware]) -> list[str]:
+    """Return the modules that were edited, added or removed between some entries of a record."""
+    names = {name for each in entries for name in each.modules}
+    return sorted(name for name in names if len({each.modules.get(name) for each in entries}) > 1)
+
+
+def _describe_continuation(entries: Sequence[RunSoftware]) -> str:
+    """Return what differs between the entries of a record: the user's modules, other software, or both."""
+    changed = list_changed_modules(entries)
+    if not changed:
+        return "other software"
+    modules = f"changed modules ({describe_changes(changed)})"
+    rest = [replace(each, modules={}, archive="", snapshot="", not_stored={}) for each in entries]
+    return modules if all(each == rest[0] for each in rest) else f"{modules} and other software"
 
 
 def _match_software(entries: Sequence[RunSoftware], jobs: Collection[Mapping[str, str]]) -> RunSoftware:
@@ -162,10 +185,35 @@ def use_stored_modules(run_url: str, software: RunSoftware, new_url: str) -> Ite
         yield
 
 
-def use_repeated_modules(run_url: str) -> contextlib.AbstractContextManager[None]:
-    """Put the modules that a repetition has unpacked first on the path again; other runs have none."""
+@contextlib.contextmanager
+def use_repeated_modules(run_url: str) -> Iterator[None]:
+    """Put the modules that a repetition has unpacked first on the path again; other runs have none.
+
+    The error for a missing module names the run's archive, if that holds the module.
+    """
     url = storage.join(storage.absolute(run_url), _SOURCES)
-    return _first_on_path(url) if os.path.isdir(url) else contextlib.nullcontext()
+    with _first_on_path(url) if os.path.isdir(url) else contextlib.nullcontext():
+        try:
+            yield
+        except ConfigError as error:
+            if archive := _find_archive(storage.absolute(run_url), error):
+                advice = f"the run has a copy: unzip {archive}, and put that folder first on PYTHONPATH"
+                error.fill(error.fix, f"{error.fix}; {advice}")
+            raise
+
+
+def _find_archive(run_url: str, error: BaseException) -> str:
+    """Return the run's last archive with the module whose absence caused an error; empty if there is none."""
+    cause = error.__cause__
+    while cause is not None and not isinstance(cause, ModuleNotFoundError):
+        cause = cause.__cause__
+    if cause is None or not cause.name:
+        return ""
+    path = cause.name.replace(".", "/")
+    for software in reversed(read_record(run_url).software):
+        if any(name == f"{path}.py" or name.startswith(f"{path}/") for name in software.modules):
+            return locate_archive(run_url, software.archive)
+    return ""
 
 
 @contextlib.contextmanager
