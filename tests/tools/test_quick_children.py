@@ -12,7 +12,7 @@ import os, sys
 sys.path.append(sys.argv[1])
 before = set(sys.modules)
 import quick_children
-with_source = [name for name in set(sys.modules) - before if hasattr(sys.modules[name], "__cached__")]
+with_source = [name for name in set(sys.modules) - before if sys.modules[name].__spec__.cached]
 import dataclasses, json
 compiled = []
 sys.addaudithook(lambda event, values: event == "compile" and compiled.append(values))
