@@ -13,7 +13,8 @@ from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.inputs.finder import HOME, use_input_home
 from tokenmill.executors.planning.workload import workload_of
-from tokenmill.executors.record.stored import read_record, record_choices
+from tokenmill.executors.record.fields import RunRecord
+from tokenmill.executors.record.stored import read_record, record_choices, write_record
 from tokenmill.recipes import loading, upgrades
 from tokenmill.recipes.editions import EDITION, file_of_edition
 
@@ -201,3 +202,11 @@ def test_a_run_that_run_recipe_began_does_not_take_a_set_value_for_an_old_defaul
     begun = begin_as_run_recipe(recipes.load_recipe("mine.yaml", ["jobs.clean.config.blocks.pii.version=1"]))
     assert record("mine.yaml", []) == again("mine.yaml", [], "other") != begun
     assert read_record("run").choices.edition == EDITION
+
+
+def test_a_repetition_of_a_run_without_a_record_keeps_the_edition_of_its_jobs(command):
+    job = "{entry: tokenmill.data.pipeline.run, inputs: {documents: texts}, config: {blocks: [{kind: pii}]}}"
+    Path("mine.yaml").write_text(f"name: mine\ninputs: {{texts: in.jsonl}}\njobs: {{clean: {job}}}")
+    begun = begin("mine.yaml", [])
+    write_record(str(Path("run").absolute()), RunRecord(repeats="/original", choices=None))
+    assert again("mine.yaml", []) == begun != again("mine.yaml", [], "other")

@@ -42,8 +42,9 @@ def load_for_run(path: str, overrides: Sequence[str], run_dir: str) -> tuple[Rec
     if record.choices is None and is_run(run_url):
         from tokenmill.compat.unrecorded.editions import guess_choices, guess_current_choices
 
-        if record.earlier_jobs:
-            choices, is_certain = guess_choices(url, parsed, run_url, record.earlier_jobs)
+        if record.earlier_jobs or record.repeats:  # a repetition has the jobs of its original's release
+            folder_names = record.earlier_jobs or storage.list_names(storage.join(run_url, "jobs"))
+            choices, is_certain = guess_choices(url, parsed, run_url, folder_names)
         else:  # run_recipe began the run, which has had a record from the start
             choices = guess_current_choices(url, parsed, run_url)
     with _each_warning_once():
