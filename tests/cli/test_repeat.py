@@ -4,6 +4,7 @@ import importlib.metadata
 import json
 import os
 import random
+import shlex
 import shutil
 import subprocess
 import sys
@@ -20,7 +21,10 @@ from tokenmill.commit import find_commit
 from tokenmill.executors import attempt
 from tokenmill.executors.control import trust
 from tokenmill.executors.ports import role_of_entry
+from tokenmill.executors.record.fields import RunSoftware
+from tokenmill.executors.record.repeating import list_changed_modules
 from tokenmill.executors.record.stored import read_record
+from tokenmill.recipes import repetition
 
 ENTRY = """
 from dataclasses import dataclass
@@ -351,6 +355,7 @@ def test_a_repetition_names_its_original_and_the_stored_results(monkeypatch):
     )
     refusal = mill("repeat again --dry-run", 1).output
     assert "needs its original run" in refusal
+    assert "begin a new run" in mill("resume again --set jobs.second.config.address=a", 1).output
     option = refusal.partition("fix: ")[2].partition(", where FOLDER")[0]
     mill(f"repeat again --dry-run {option.replace('FOLDER', 'moved')}")
     mill("repeat again --run-dir third --set inputs.stored:first:text=moved")
@@ -386,4 +391,15 @@ def test_resume_names_the_archive_of_a_module_that_is_gone(job, package):
     mill("run mine.yaml --run-dir run")
     shutil.rmtree(package)
     [archive] = Path("run/sources").absolute().glob("sources-*.zip")
-    assert f"unzip {archive}" in mill("resume run", 1).output
+    assert shlex.join(["unzip", str(archive), "-d", "FOLDER"]) in mill("resume run", 1).output
+
+
+def test_modules_that_an_earlier_release_did_not_record_have_not_changed():
+    unknown = RunSoftware(since=0, release="")
+    recorded = RunSoftware(since=1, release="0.5.0", packages={"python": "3.11"}, modules={"idea.py": "a"})
+    assert list_changed_modules([unknown, recorded]) == []
+
+
+def test_a_stored_job_without_a_port_cannot_be_given_a_new_place():
+    error = repetition._missing_input("b", "stored:a:", {"stored:a:": "/old/run:a."})
+    assert error.fix == "move the original run back to /old/run, or repeat the original itself"

@@ -67,11 +67,14 @@ def read_command(run_dir: str) -> SavedCommand:
     url = storage.join(run_dir, _FILE)
     if not storage.exists(url):
         if original := read_record(run_dir).repeats:
+            advice = "begin a new run of its recipe"
+            if storage.exists(storage.join(original, _FILE)):
+                command = shlex.join(["tokenmill", "resume", original])
+                advice = f"change the run that it repeats: {command} --set …"
             raise ConfigError(
                 "the options of a repetition cannot be changed",
                 where=run_dir,
-                fix="resume it without --set; for other values, change the run that it repeats: "
-                f"{shlex.join(['tokenmill', 'resume', original])} --set …",
+                fix=f"resume it without --set; for other values, {advice}",
             )
         raise ConfigError(
             "the run has not saved its command: an earlier release began it, or another command than `run`",

@@ -132,11 +132,14 @@ def _missing_input(job: str, name: str, missing: Mapping[str, str]) -> InputErro
         for key, url in missing.items()
         if key.startswith(STORED_PREFIX) and url.startswith(f"{original}:")
     ]
+    fix = f"{' '.join(options)}, where FOLDER is the new place of {original}; or repeat that run itself"
+    if any(key.startswith(STORED_PREFIX) and key.endswith(":") for key in missing):  # --set needs a port
+        fix = f"move the original run back to {original}, or repeat the original itself"
     return InputError(
         "this repetition needs its original run, whose stored results are not there",
         where=f"job {job}",
         expected=missing[name],
-        fix=f"{' '.join(options)}, where FOLDER is the new place of {original}; or repeat that run itself",
+        fix=fix,
     )
 
 

@@ -4,6 +4,7 @@ import contextlib
 import importlib
 import logging
 import os
+import shlex
 import stat
 import sys
 import tempfile
@@ -75,8 +76,9 @@ def choose_software(run_url: str) -> RunSoftware:
 
 def list_changed_modules(entries: Sequence[RunSoftware]) -> list[str]:
     """Return the modules that were edited, added or removed between some entries of a record."""
-    names = {name for each in entries for name in each.modules}
-    return sorted(name for name in names if len({each.modules.get(name) for each in entries}) > 1)
+    known = [each for each in entries if each.packages]  # releases before 0.5 recorded no modules
+    names = {name for each in known for name in each.modules}
+    return sorted(name for name in names if len({each.modules.get(name) for each in known}) > 1)
 
 
 def _describe_continuation(entries: Sequence[RunSoftware]) -> str:
@@ -189,15 +191,17 @@ def use_stored_modules(run_url: str, software: RunSoftware, new_url: str) -> Ite
 def use_repeated_modules(run_url: str) -> Iterator[None]:
     """Put the modules that a repetition has unpacked first on the path again; other runs have none.
 
-    The error for a missing module names the run's archive, if that holds the module.
+    The error for a missing module names a local run's archive, if that holds the module.
     """
     url = storage.join(storage.absolute(run_url), _SOURCES)
     with _first_on_path(url) if os.path.isdir(url) else contextlib.nullcontext():
         try:
             yield
         except ConfigError as error:
-            if archive := _find_archive(storage.absolute(run_url), error):
-                advice = f"the run has a copy: unzip {archive}, and put that folder first on PYTHONPATH"
+            # The modules of an object store are imported only after repeat has asked.
+            archive = _find_archive(storage.absolute(run_url), error) if storage.is_local(run_url) else ""
+            if archive:
+                advice = f"the run has a copy: {shlex.join(['unzip', archive, '-d', 'FOLDER'])}"
                 error.fill(error.fix, f"{error.fix}; {advice}")
             raise
 
