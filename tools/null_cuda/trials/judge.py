@@ -133,11 +133,11 @@ def _find_smallest(job: str, target: Target, extent: str, name: str) -> Row:
     return new_row(name, 100 * _LADDER[rung], "%", 1)
 
 
-def _count_false_alarms(job: str, family: str, num_seeds: int, name: str) -> Row:
+def _count_false_alarms(job: str, family: str, seeds: range, name: str) -> Row:
     """The seeds take turns between the models of a family, and between new and loaded weights."""
     setups, _ = SOUND_FAMILIES[family]
     verdicts = []
-    for seed in range(num_seeds):
+    for seed in seeds:
         run = Run(job=job, setup=setups[seed % len(setups)], dtype="bfloat16", num_layers=2, seed=seed)
         run = replace(run, is_from_scratch=job == "pretraining" and seed % 4 > 1)
         [verdict] = _execute(replace(run, stops_at_verdict=True))[0].verdicts
@@ -145,10 +145,11 @@ def _count_false_alarms(job: str, family: str, num_seeds: int, name: str) -> Row
         if verdict.outcome != "passed":
             print(f"{name}, seed {seed}: {verdict.describe()}", file=sys.stderr)
     used = {path for verdict in verdicts for path in verdict.used}
-    wanted = {each.path for each in TARGETS if each.setup in setups[:num_seeds] and job in each.jobs}
+    tried = {setups[seed % len(setups)] for seed in seeds}
+    wanted = {each.path for each in TARGETS if each.setup in tried and job in each.jobs}
     assert wanted <= used, f"the check has not compared {sorted(wanted - used)}"
     closest = max(each.excess or 0 for each in verdicts)
-    work = f"{name}: {num_seeds} seeds, the closest at {closest:.0%} of its limit"
+    work = f"{name}: {len(seeds)} seeds from {seeds.start}, the closest at {closest:.0%} of its limit"
     return new_row(work, sum(each.outcome != "passed" for each in verdicts), "false alarms", at_most=0)
 
 
@@ -157,7 +158,7 @@ def _count_untried(name: str) -> Row:
     return new_row(" ".join([name, *missing]), len(missing), "kernels", at_most=0)
 
 
-def _list_trials(num_seeds: int) -> Iterator[tuple[str, Trial]]:
+def _list_trials(seeds: range) -> Iterator[tuple[str, Trial]]:
     yield "control/without a trial", _count_untried
     for job in JOBS:
         yield f"control/{job}/a fault without the check", functools.partial(_try_unchecked, job)
@@ -171,7 +172,7 @@ def _list_trials(num_seeds: int) -> Iterator[tuple[str, Trial]]:
             for extent in ("all rows", "last row") if job in (target.jobs[0], "serving") else ():
                 yield f"smallest/{name}/{extent}", functools.partial(_find_smallest, job, target, extent)
         for family in (name for name, (_, jobs) in SOUND_FAMILIES.items() if job in jobs):
-            yield f"sound/{job}/{family}", functools.partial(_count_false_alarms, job, family, num_seeds)
+            yield f"sound/{job}/{family}", functools.partial(_count_false_alarms, job, family, seeds)
 
 
 def _run_trial(name: str, trial: Trial) -> Row:
@@ -187,10 +188,11 @@ def _run_trial(name: str, trial: Trial) -> Row:
     return row
 
 
-def main(pattern: str, num_seeds: int) -> int:
+def main(pattern: str, first_seed: int, num_seeds: int) -> int:
     """Run the trials whose names match a regular expression; return the exit code."""
     exit_on_sigterm()
-    chosen = {name: trial for name, trial in _list_trials(num_seeds) if re.search(pattern, name)}
+    seeds = range(first_seed, first_seed + num_seeds)
+    chosen = {name: trial for name, trial in _list_trials(seeds) if re.search(pattern, name)}
     if not chosen:
         print(f"no trial's name matches {pattern}; --help has their forms", file=sys.stderr)
     for module in ("torch._dynamo", "tokenmill.training.training_loop", "tokenmill.alignment.loop"):
