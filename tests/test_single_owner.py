@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+import pytest
+
 import tokenmill
 from tokenmill.errors import FixScope, InputError
 
@@ -35,3 +37,41 @@ def test_each_caller_adds_its_part_of_a_key_and_the_innermost_wins() -> None:
         error.scope_fix(scope)
     assert error.fix == "--set jobs.clean.config.inner.blocks.0.path=FILE"
     assert str(error) == f"no list\n  got: jobs.JOB.txt\n  fix: {error.fix}"
+
+
+@pytest.mark.parametrize("name", ["run.json", "job.yaml", "manifest.json"])
+def test_the_name_of_a_stored_file_stands_in_one_module(name: str) -> None:
+    assert find_modules(f'"{re.escape(name)}"') == {"object_store/names.py"}
+
+
+TEXT = r"(str\((error|cause)\)|[\w.]*(message|\.got|\.error|\.what|\.fix)\b(?![.\[]\W*content))"
+SEARCHES_OF_TEXT = [
+    rf"""["'] (not )?in {TEXT}""",
+    rf"{TEXT}(\.lower\(\))?\.(startswith|endswith)\(",
+    rf"\.(search|match|fullmatch)\((.*, )?{TEXT}",
+]
+
+
+def test_no_module_decides_by_the_words_of_our_own_messages() -> None:
+    """Rewording a message must not change behaviour. Other programs often give us nothing but words."""
+    whose_words = {
+        "compat/urllib_proxy.py": "Python",
+        "data/formats/columns.py": "pyarrow",
+        "data/formats/csv.py": "Python",
+        "data/guard.py": "Python and torch",
+        "evaluation/grading/sandbox.py": "the kernel",
+        "evaluation/harness/prepare.py": "lm-evaluation-harness and the Hub",
+        "evaluation/remote.py": "a server",
+        "executors/backends/slurm/client.py": "SLURM",
+        "executors/backends/slurm/executor.py": "SLURM",
+        "executors/backends/slurm/placement/stated.py": "SLURM",
+        "executors/backends/slurm/supervisor/allocation.py": "SLURM",
+        "executors/evidence/earlier.py": "released code and custom entries",
+        "executors/failures.py": "CUDA",
+        "inference/endpoint.py": "a server or a proxy",
+        "kernels/checking/failed_passes.py": "CUDA and its libraries",
+        "models/huggingface/weight_files.py": "torch",
+        "parallel/collectives.py": "NCCL",
+        "parallel/gpu_check.py": "CUDA",
+    }
+    assert find_modules("|".join(SEARCHES_OF_TEXT)) == set(whose_words)

@@ -5,7 +5,6 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 import tomllib
 from pathlib import Path
 
@@ -33,6 +32,7 @@ echo "$@" >>pip.log
 if [ "$2" = compileall ]; then exit 0; fi
 if [ "$1" = -P ] && [ -n "$UV_STATUS" ]; then exit "$UV_STATUS"; fi
 printf '%s\\n' 'Collecting thing' 'ERROR: No matching distribution found for thing' 'more of it'
+if [ -n "$PIP_HANGS" ]; then exec sleep 3600 >pip.fifo; fi
 sleep "${PIP_SECONDS:-0}"
 exit ${PIP_STATUS:-0}
 """
@@ -142,12 +142,11 @@ def test_it_says_how_far_it_is(checkout: Path) -> None:
 
 def test_when_it_is_ended_pip_is_too(checkout: Path) -> None:
     command = ["sh", str(checkout / "tools/environment.sh")]
-    env = dict(os.environ) | {"PYTHON": str(checkout / "python"), "PIP_SECONDS": "3600"}
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=env) as process:
-        while not installs(checkout) and process.poll() is None:
-            time.sleep(0.1)
+    env = dict(os.environ) | {"PYTHON": str(checkout / "python"), "PIP_HANGS": "yes"}
+    os.mkfifo(checkout / "pip.fifo")
+    with subprocess.Popen(command, env=env) as process, (checkout / "pip.fifo").open() as output_of_pip:
         process.terminate()
-        process.communicate()  # pip has the pipe too
+        assert output_of_pip.read() == ""  # which returns only when pip has ended
     assert process.returncode == 143
     assert not (checkout / ".venv/made_from").exists()
 
