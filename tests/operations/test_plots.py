@@ -38,6 +38,14 @@ def titles(report):
     return re.findall(r'<figure class="series"><figcaption>(.*?)<', html_page(report))
 
 
+def test_a_training_that_is_no_gang_has_its_plots(folder):
+    assert "curves" not in collect(folder.run_url)["jobs"][0]
+    report_of(folder, [{"step": 1, "loss": 4}, {"step": 2, "loss": 3}])
+    job = collect(folder.run_url, with_curves=False)["jobs"][0] | {"state": "complete"}
+    assert job["layout"] != "gang"
+    assert [figure["title"] for figure in add_curves(job)["curves"]] == ["Loss"]
+
+
 def test_all_readers_draw_a_spike_and_stay_on_the_usual_sample(folder, monkeypatch):
     last = {"heldout_loss": 7, "heldout_sequences": 64, "usual_heldout_loss": 2, "usual_heldout_sequences": 8}
     records = [

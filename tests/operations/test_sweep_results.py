@@ -14,6 +14,7 @@ from tokenmill.errors import DivergenceError, InputError
 from tokenmill.executors.gangs.logged_steps import write_diverged_steps
 from tokenmill.executors.job import Task
 from tokenmill.executors.run_state import folders_of, refuse_swept
+from tokenmill.operations.sweep import summarise_sweep
 
 RATE = "jobs.train.config.rate"
 
@@ -176,3 +177,11 @@ def test_a_member_without_a_last_heldout_loss_has_a_curve_and_no_rank(sweep):
         "train-rate2 (diverged)": [[1, 2.0]],
         "train-rate3 (diverged; its training loss)": [[1, 5.0]],
     }
+
+
+@pytest.mark.parametrize("state", ["running", "stopped", "cancelled"])
+def test_the_plot_has_members_that_have_not_ended(sweep, state):
+    sweep.jobs = {"train": sweep.jobs["train"] | {"entry": f"{__name__}.evaluated"}}
+    sweep.start("1,2")
+    summary = summarise_sweep(str(sweep.run), dict.fromkeys(["train-rate1", "train-rate2"], state))
+    assert summary["figures"][1]["lines"]["train-rate1"] == [[1, 4.0], [2, 3.0]]

@@ -96,7 +96,10 @@ def collect(run_url: str, redactor: Redactor | None = None, *, with_curves: bool
 
 def add_curves(job: dict[str, Any]) -> dict[str, Any]:
     """Return a job of a report with its ``curves`` and ``curve_notes``, if it is a training."""
-    if job["layout"] != "gang" or job["state"] == "waiting":
+    if job["state"] == "waiting":
+        return job
+    # A training of one rank need not be a gang.
+    if job["layout"] != "gang" and not storage.list_names(storage.join(job["folder"], "curves")):
         return job
     from tokenmill.operations.report_sections.curves import collect_curves  # it imports numpy
 

@@ -108,7 +108,7 @@ def _read_groups(run_url: str, sweep: Sweep, states: Mapping[str, str]) -> dict[
     groups: dict[str, list[_Copy]] = {}
     for name, job in sweep.jobs.items():
         copy = _read_copy(name, job, states[name], folders[name])
-        if copy.state in ("complete", "diverged", "failed"):
+        if copy.state not in ("waiting", "planned"):
             metrics = [sweep.metric.split(":", 1)[-1], *_DEFAULT_METRICS]
             copy = replace(copy, lines=_read_lines(folders[name], metrics))
         groups.setdefault(job.origin, []).append(copy)

@@ -10,7 +10,7 @@ __all__: list[str] = []
 
 def is_curve(job: Mapping[str, Any], figure: Mapping[str, Any]) -> bool:
     """Return whether a figure of a job plots something over the steps of a training."""
-    is_training = job.get("training") or job.get("layout") == "gang"
+    is_training = job.get("training") or job.get("curves") or job.get("layout") == "gang"
     return bool(is_training and figure["kind"] == "series" and figure["x_label"] == "step")
 
 
