@@ -1,7 +1,6 @@
 """A release freezes its code and queues a run on the fake SLURM; then a new driver takes over."""
 
 import json
-import re
 import shutil
 import subprocess
 import sys
@@ -10,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from lib.program import ROOT
+from lib.releases.frozen_jobs import digest_source
 from lib.releases.outputs import list_outputs
 from lib.releases.side import MAX_SECONDS, CheckError, build_environment
 from lib.runs import wait_until, write_yaml
@@ -78,10 +78,7 @@ def check_frozen(release: Path, folder: Path, takeover: str) -> dict[str, list[s
             if driver.wait(MAX_SECONDS):
                 raise _driver_error(folder)
         _call(folder, sys.executable, *_COMMAND, "verify", "run")
-    expected = (
-        re.findall(r'__version__ = "(.*)"', (release / "src/tokenmill/__init__.py").read_text())
-        * _NUM_OUTPUTS
-    )
+    expected = [digest_source(release / "src/tokenmill")] * _NUM_OUTPUTS
     versions = [json.loads(path.read_text()) for path in list_outputs(run).values()]
     return {"the workers' versions": [] if versions == expected else [f"expected {expected}, got {versions}"]}
 

@@ -1,7 +1,9 @@
 """A user's module with a job that records which tokenmill runs it; it is copied beside the recipe."""
 
+import hashlib
 import json
 from dataclasses import dataclass
+from pathlib import Path
 
 import tokenmill
 from tokenmill.executors.job import Task
@@ -12,7 +14,15 @@ class VersionConfig:
     """The job has no options."""
 
 
+def digest_source(package: Path) -> str:
+    """Return a digest of a package's modules, which tells apart commits of the same version too."""
+    digest = hashlib.sha256()
+    for path in sorted(package.rglob("*.py")):
+        digest.update(path.read_bytes())
+    return digest.hexdigest()[:12]
+
+
 def run(config: VersionConfig, task: Task) -> None:
-    """Entry: write the version of this worker."""
+    """Entry: write the digest of this worker's source."""
     with task.output(f"versions/{task.shard_name}-{task.rank}.json") as file:
-        file.write(json.dumps(tokenmill.__version__).encode())
+        file.write(json.dumps(digest_source(Path(tokenmill.__file__).parent)).encode())
