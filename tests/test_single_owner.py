@@ -48,6 +48,7 @@ TEXT = r"(str\((error|cause)\)|[\w.]*(message|\.got|\.error|\.what|\.fix)\b(?![.
 SEARCHES_OF_TEXT = [
     rf"""["'] (not )?in {TEXT}""",
     rf"{TEXT}(\.lower\(\))?\.(startswith|endswith)\(",
+    r"""\.(got|where|what|message|fix) [!=]= f?["']\w""",
     rf"\.(search|match|fullmatch)\((.*, )?{TEXT}",
 ]
 

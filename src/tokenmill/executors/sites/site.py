@@ -134,9 +134,11 @@ class Site:
 
     def __post_init__(self) -> None:
         build(TrackingConfig, self.tracking, "tracking")
-        # the flags of pyxis alone do work for some recipes, so the executor only warns of them
-        fault = other_form(self.python, self.flags, self.srun_args)
-        if fault and (fault.where == "python" or self.container):
+        if self.container:
+            fault = other_form(self.python, self.flags, self.srun_args)
+        else:  # the flags of pyxis alone do work for some recipes, so the executor only warns of them
+            fault = other_form(self.python, {}, ())
+        if fault:
             raise fault
         self._adopt_cluster_flag()
         check_flags(self.flags, f"site {self.name}, flags")
