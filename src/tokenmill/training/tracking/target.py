@@ -86,9 +86,8 @@ def check_package(kind: TrackerKind) -> None:
     except ValueError:  # it is imported already, but not from a file
         is_installed = True
     if not is_installed:
-        bound = "~=0.47.0" if kind == "trackio" else ""  # its last step is read from a private attribute
         raise MissingExtraError(
-            f"the tracker {kind} is not installed", where="trackers", fix=install_hint(kind + bound)
+            f"the tracker {kind} is not installed", where="trackers", fix=install_hint(kind)
         )
 
 
