@@ -33,6 +33,7 @@ from tokenmill.models.presets import preset
 from tokenmill.recipes import find_recipe, load_recipe
 from tokenmill.training.planning.checkpoint_disk import checkpoint_bytes
 from tokenmill.training.planning.estimate import estimate_training
+from tokenmill.training.planning.job_start import GpuLimits, MemoryBudget
 from tokenmill.training.trainer_config import TrainerConfig
 
 ROWS = {"sft": ["conversations"], "dpo": ["preferences"], "verifiable-rewards": ["problems"]}
@@ -287,6 +288,16 @@ def test_job_plan_and_pretraining_get_the_same_memory(
             pretraining.values["asked"]["limit_bytes"],
         )
     assert found == (usable, usable, usable)
+
+
+def test_the_first_step_check_keeps_to_a_lowered_budget(small, tmp_path, monkeypatch):
+    budget = MemoryBudget(usable_bytes=80 * 10**9, limit_bytes=50 * 10**9, allocator_share=0.9)
+    gpus = GpuLimits(memory_bytes=85e9, usable_bytes=budget.usable_bytes, has_triton=True, recorded=budget)
+    monkeypatch.setattr("tokenmill.alignment.session.gather_gpu_limits", lambda *_, **__: gpus)
+    monkeypatch.setattr("tokenmill.alignment.session.guarding_memory", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr("tokenmill.alignment.session.open_checks", lambda *arguments: arguments[-1])
+    with open_session(TuningConfig(), task_of(tmp_path, small["conversations"])) as session:
+        assert session.checks.limit_bytes == budget.limit_bytes
 
 
 def test_examples_of_earlier_releases_are_measured(small, tmp_path):

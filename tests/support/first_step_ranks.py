@@ -13,7 +13,7 @@ from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.checking.verdicts import forcing_checks
 from tokenmill.parallel.sharded_weights import ShardedWeights
 from tokenmill.training.first_step import passes
-from tokenmill.training.first_step.check import check_batch
+from tokenmill.training.first_step.check import check_workload
 
 
 def _last_row(values):
@@ -56,7 +56,8 @@ def faulty_swiglu(fault, acts=lambda: is_on("swiglu")):
 
 
 def check(learner):
-    return check_batch(learner.model, learner.model.local(learner.read_first_microbatch(1)))
+    batch = learner.model.local(learner.read_first_microbatch(1))
+    return check_workload(passes.batch_workload(learner.model, batch))
 
 
 def check_layout(world, name, parallel, fault):

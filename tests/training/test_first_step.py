@@ -17,7 +17,7 @@ from training_programs import MODEL, changed, one_world
 from training_runs import files, metrics, one
 
 from tokenmill.errors import GpuMemoryError
-from tokenmill.kernels import swiglu
+from tokenmill.kernels import grouped_mm, swiglu
 from tokenmill.kernels.checking import verdicts
 from tokenmill.kernels.checking.failed_passes import find_memory_error, spare_next_attempt
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, is_on, off_now, turned_off
@@ -27,7 +27,7 @@ from tokenmill.models.experts import Router
 from tokenmill.operations.training_labels import collect_events
 from tokenmill.parallel.linear import OwnMatmuls
 from tokenmill.training.first_step import check as comparison
-from tokenmill.training.first_step import job, pretraining
+from tokenmill.training.first_step import job, passes, pretraining
 from tokenmill.training.first_step.sketches import Reference, Sketches
 from tokenmill.training.optimization.fp8 import use_fp8
 from tokenmill.training.parallel_config import ParallelConfig
@@ -165,6 +165,8 @@ def test_a_model_that_amplifies_rounding_raises_no_alarm(monkeypatch):
 
     monkeypatch.setattr("tokenmill.models.transformer.swiglu", round_once)
     assert check(learner).outcome == "passed"
+    with mock.patch.object(passes._BlockWatcher, "_disturb", side_effect=torch.OutOfMemoryError):
+        assert "may be a false alarm" in check(learner).describe()
     monkeypatch.setattr(comparison, "_MAX_NOISE_PASSES", 0)
     assert check(learner).outcome == "faulty"
 
@@ -326,6 +328,24 @@ def test_a_kernel_is_blamed_only_for_errors_of_its_own(message, outcomes, tmp_pa
         swiglu.swiglu(torch.ones(1), torch.ones(1))
     spare_next_attempt(str(tmp_path), "training", caught.value, rank=1, num_passes=2)
     assert {subject: each.outcome for subject, each in read_verdicts(str(tmp_path)).items()} == outcomes
+
+
+def test_an_error_of_torchs_grouped_matmul_costs_one_attempt(tmp_path):
+    arguments = torch.ones(8, 16), torch.ones(2, 16, 16), torch.tensor([4, 8], dtype=torch.int32)
+    with mock.patch.object(grouped_mm.functional, "grouped_mm", side_effect=RuntimeError("cutlass error")):
+        with pytest.raises(RuntimeError) as caught:
+            grouped_mm.grouped_mm(*arguments)
+        spare_next_attempt(str(tmp_path), "training", caught.value, rank=1, num_passes=2)
+        [verdict] = read_verdicts(str(tmp_path)).values()
+        assert verdict.off == ("torch_grouped_mm",)
+        with turned_off(verdict.off):
+            assert grouped_mm.grouped_mm(*arguments).eq(16).all()
+
+
+@pytest.mark.parametrize(("error", "off"), [(RuntimeError(), [tuple(FAST_PATHS)]), (OSError(), [])])
+def test_an_error_that_names_no_fast_path_leads_to_plain_mode(error, off, tmp_path):
+    spare_next_attempt(str(tmp_path), "training", error, rank=1, num_passes=2)
+    assert [verdict.off for verdict in read_verdicts(str(tmp_path)).values()] == off
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from typing import get_args
+from unittest import mock
 
 import pytest
 import torch
@@ -12,6 +13,7 @@ from training_programs import one_world
 
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.named_files import load_hardware
+from tokenmill.inference.engine import EngineConfig, task_engine
 from tokenmill.kernels.checking import fast_paths
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, job_scope, off_now, turned_off
 from tokenmill.kernels.jit import triton_kernels
@@ -41,6 +43,17 @@ def test_no_scope_turns_on_what_another_has_turned_off():
         fast_paths.set_plain(plain=False)
         assert off_now() == {"rope"}
     assert not off_now()
+
+
+def test_a_gang_does_not_inherit_the_verdict_of_one_ranks_earlier_job():
+    """Under torchrun, rank 0 runs the arrays alone, and then joins the gangs."""
+    with job_scope():
+        fast_paths.turn_off(PLAIN)
+        with job_scope():
+            assert not off_now()
+        for world_size, expected in [(1, set(PLAIN)), (2, set())]:
+            task_engine(EngineConfig(device="cpu"), mock.Mock(world_size=world_size, local_rank=0))
+            assert off_now() == expected
 
 
 @pytest.mark.parametrize(

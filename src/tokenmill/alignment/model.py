@@ -38,7 +38,6 @@ from tokenmill.checkpoint import Checkpoint
 from tokenmill.errors import ConfigError
 from tokenmill.inference.gpu.first_step import EngineCheck
 from tokenmill.kernels.attention import Spans
-from tokenmill.kernels.checking.verdicts import CheckVerdict
 from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.log_probabilities import log_probabilities
 from tokenmill.models.rope import all_tables
@@ -52,7 +51,6 @@ from tokenmill.parallel.devices import choose_dtype, dtype_name, takes_gpu_paths
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import forward_only
 from tokenmill.parallel.tensor_parallel import enter
-from tokenmill.training.first_step.check import check_workload
 from tokenmill.training.first_step.job import JobCheck
 from tokenmill.training.first_step.passes import CheckWorkload
 from tokenmill.training.first_step.sketches import Sketches
@@ -164,10 +162,6 @@ class ExampleModel(ParallelModel):
         for name, [total] in self._gathered(sums):
             totals[name] += total
         return dict(totals)
-
-    def check(self, examples: Sequence[Example], loss: Loss, *, learn: bool = True) -> CheckVerdict:
-        """Return ``check_workload`` for the first microbatch of ``run`` with these arguments."""
-        return check_workload(self._build_workload(examples, 1, learn=learn, is_fused=self._fuses(loss)))
 
     def _fuses(self, loss: Loss) -> bool:
         is_fused = isinstance(loss, MeanLikelihood) and self.role.temperature == 1

@@ -165,8 +165,11 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
             task.log.info("%s", fit)
             chosen |= {"microbatch_tokens": fit.setup.microbatch_tokens, "parallel": fit.setup.parallel}
         options = replace(options, **chosen)
+        budgeted = fit
+        if fit is not None and gpus is not None:  # after running out of memory, the check gets less too
+            budgeted = replace(fit, limit_bytes=gpus.budget.limit_bytes)
         with guarding_memory(task, device, choice):
-            yield Session(options, task, world, tokenizer, fit, open_checks(options, task, world, fit))
+            yield Session(options, task, world, tokenizer, fit, open_checks(options, task, world, budgeted))
 
 
 def _fit(options: ModelOptions, task: Task, world: World, gpus: GpuLimits) -> tuple[Fit, MemoryChoice]:

@@ -37,7 +37,7 @@ from tokenmill.inference.requests import (
 )
 from tokenmill.inference.stage import Stage, TargetScores, load_stage
 from tokenmill.inference.uploads import upload
-from tokenmill.kernels.checking.fast_paths import set_plain, turn_off
+from tokenmill.kernels.checking.fast_paths import set_plain, turn_off, undo_turn_off
 from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.kernels.jit import set_triton
 from tokenmill.kernels.packed_products import KINDS
@@ -483,6 +483,8 @@ def task_engine(config: EngineConfig, task: Task) -> EngineConfig:
     """Call ``resolve_engine`` for a task's local rank, and log device and dtype."""
     set_triton(is_on=config.triton)  # an earlier job of this process may have turned it off
     set_plain(plain=config.plain)
+    if task.world_size > 1:  # an array's next shard may get the kept engine, whose verdict must stay
+        undo_turn_off()
     if config.device == "auto" or config.device.startswith("cuda"):
         choose_task_device(config.device, task)
     config = resolve_engine(config, task.local_rank)

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from tokenmill import storage
 from tokenmill.executors.changes import is_outdated, warn_of_changes
-from tokenmill.executors.graph import Node, write_run
+from tokenmill.executors.graph import DIAGNOSTIC_OPTIONS, Node, write_run
 from tokenmill.executors.inputs.pins import pin_inputs
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.quota.restore import restore_released
@@ -19,11 +19,7 @@ def prepare_run(
     recipe: Recipe, run_url: str, nodes: Mapping[str, Node], *, retry_failed: bool, is_successor: bool
 ) -> None:
     """Record the run, and clear the cancellations and failures that no longer apply."""
-    new_tolerance = {
-        name
-        for name, node in nodes.items()
-        if is_job(node.folder.url) and node.folder.job.tolerance != node.job.tolerance
-    }
+    changed = {name for name, node in nodes.items() if _may_now_succeed(node)}
     # A trainer has failed with the array that samples for it, so a changed array gives it another try.
     served_anew = [
         node.job.config.get("trainer")
@@ -44,6 +40,16 @@ def prepare_run(
             storage.remove(node.folder.at("cancelled.json"))
             node.folder.reset_idle_launches()
             warn_of_changes(node.folder)
-        has_changed = name in new_tolerance or name in served_anew
+        has_changed = name in changed or name in served_anew
         if retry_failed or has_changed or is_outdated(node.folder):  # outdated: inputs were fixed
             node.folder.release()
+
+
+def _may_now_succeed(node: Node) -> bool:
+    """Return whether a job keeps its folder, but has other values for options that decide about failures."""
+    if not is_job(node.folder.url):
+        return False
+    before, now = node.folder.job, node.job
+    if before.tolerance != now.tolerance:
+        return True
+    return any(before.config.get(key) != now.config.get(key) for key in DIAGNOSTIC_OPTIONS)

@@ -18,6 +18,7 @@ from tokenmill.executors.job import Task
 from tokenmill.inference.gpu.probe import MIN_LENGTH, ScoringEngine, adding_noise, probe_length, run_probe
 from tokenmill.kernels.checking.failed_passes import (
     describe_error,
+    doubt_mismatch,
     find_memory_error,
     is_sticky,
     raise_if_only_the_check_ran_out,
@@ -173,6 +174,7 @@ class _Comparison:
         self._on_error = on_error
         self._expected: Mapping[str, Tensor] = {}
         self._num_passes = 0
+        self._noise_failure = ""
         self._worst_limit = self._median_limit = tolerance(engine.stage.dtype, engine.model.config.num_layers)
 
     def judge(self) -> CheckVerdict:
@@ -197,7 +199,7 @@ class _Comparison:
             outcome="faulty" if faulty else "unexplained",
             off=faulty or tuple(FAST_PATHS),
             used=used,
-            detail=detail,
+            detail=doubt_mismatch(detail, self._noise_failure) if excess < math.inf else detail,
             excess=excess if excess < math.inf else None,
         )
 
@@ -222,6 +224,8 @@ class _Comparison:
             if noise.worst < math.inf:
                 self._worst_limit = max(self._worst_limit, _NOISE_FACTOR * noise.worst)
                 self._median_limit = max(self._median_limit, _NOISE_FACTOR * noise.median)
+            else:
+                self._noise_failure = noise.text
 
     def _measure(self) -> _Deviation:
         """Run the probe, and return the largest deviations of any rank from its first run."""

@@ -25,6 +25,13 @@ def describe_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {' '.join(str(error).split())[:_MAX_CHARACTERS].rstrip('.')}"
 
 
+def doubt_mismatch(detail: str, noise_failure: str) -> str:
+    """Return the description of a mismatch, with a caveat if a pass with noise has failed."""
+    if not noise_failure:
+        return detail
+    return f"{detail}. This may be a false alarm, since a pass that measures rounding failed: {noise_failure}"
+
+
 def find_memory_error(error: BaseException | None) -> BaseException | None:
     """Return the exception, or the cause of it, that says that a GPU's memory is used up."""
     while error is not None and not isinstance(error, torch.OutOfMemoryError):
@@ -43,11 +50,12 @@ def raise_if_only_the_check_ran_out(error: Exception, *, num_passes: int) -> Non
         GpuMemoryError: it has no cause, since a job takes smaller options for any error with such a cause.
     """
     if num_passes != _PASSES_IF_EQUAL and (cause := find_memory_error(error)):
+        outlook = "runs in plain mode" if num_passes > _PASSES_IF_EQUAL else "goes on unchecked"
         raise GpuMemoryError(
             "the GPU ran out of memory while fast paths were turned off for a comparison",
             where=f"pass {num_passes} of the first-step check",
             got=str(cause),
-            fix="none is needed: the next attempt does not repeat the check",
+            fix=f"none is needed: the next attempt does not repeat the check, and {outlook}",
         ) from None
 
 
@@ -72,3 +80,5 @@ def spare_next_attempt(url: str, subject: str, error: Exception, *, rank: int, n
         write_verdict(url, subject, verdict)
     elif suspect := find_suspect(error):  # the subject stays open, so the other fast paths get checked
         write_verdict(url, suspect, CheckVerdict(outcome="faulty", off=(suspect,), detail=detail))
+    elif not isinstance(error, OSError):  # as in torch's own backward passes; plain mode has just worked
+        write_verdict(url, subject, CheckVerdict(outcome="unexplained", off=tuple(FAST_PATHS), detail=detail))

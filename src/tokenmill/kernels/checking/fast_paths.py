@@ -97,6 +97,11 @@ def turn_off(names: Iterable[FastPath]) -> None:
     _set("job", _off["job"].union(names))
 
 
+def undo_turn_off() -> None:
+    """Forget the verdicts of this process's earlier jobs, which the other ranks of a gang do not share."""
+    _set("job", frozenset())
+
+
 @contextlib.contextmanager
 def turned_off(names: Iterable[FastPath]) -> Iterator[None]:
     """Turn off more fast paths within a block; ``FAST_PATHS`` gives plain mode."""
@@ -107,8 +112,9 @@ def turned_off(names: Iterable[FastPath]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def job_scope(*, plain: bool = False, triton: bool = True) -> Iterator[None]:
-    """Apply a job's options within a block. Its end also undoes ``turn_off``."""
+    """Apply a job's options within a block, which has its own calls of ``turn_off``."""
     with _restoring("job"), _restoring("plain"), _restoring("triton"):
+        undo_turn_off()
         set_plain(plain=plain)
         allow_triton(is_allowed=triton)
         yield

@@ -14,7 +14,9 @@ __all__: list[str] = []
 _CLEARED_SHARE = 0.75
 """A pass must come this far below the mismatch. Otherwise a fault just at the tolerance would pass, and the
 sound kernel whose rounding tips it over would be blamed."""
-_PATH_OF_MODULE: Mapping[str, FastPath] = {
+_PATH_OF_CODE: Mapping[str, FastPath] = {
+    "tokenmill.kernels.grouped_mm.grouped_mm_torch": "torch_grouped_mm",
+    "tokenmill.kernels.grouped_mm._ZeroIdleGradients": "torch_grouped_mm",
     **{f"tokenmill.kernels.{name}": name for name in FAST_PATHS if name != "attention"},
     "tokenmill.kernels.flash": "attention",
     "tokenmill.kernels.paged_flash": "paged_attention",
@@ -29,7 +31,7 @@ _PATH_OF_MODULE: Mapping[str, FastPath] = {
     "torch._dynamo": "compile",
     "torch._inductor": "compile",
 }
-"""Module or package -> the fast path that is suspected of an error in it."""
+"""Function, class, module or package -> the fast path suspected of an error in it; the first match counts."""
 
 
 def find_faulty(
@@ -70,10 +72,10 @@ def find_faulty(
 def find_suspect(error: Exception) -> FastPath | None:
     """Return the innermost fast path in an error's traceback that is still on."""
     for frame, _ in reversed(list(traceback.walk_tb(error.__traceback__))):
-        module = f"{frame.f_globals.get('__name__')}."
-        if module == "torch._dynamo.eval_frame.":  # torch wraps recomputation in it, compiled or not
+        module = frame.f_globals.get("__name__")
+        if module == "torch._dynamo.eval_frame":  # torch wraps recomputation in it, compiled or not
             continue
-        for prefix, name in _PATH_OF_MODULE.items():
-            if module.startswith(f"{prefix}.") and not is_off(name):
+        for prefix, name in _PATH_OF_CODE.items():
+            if f"{module}.{frame.f_code.co_qualname}.".startswith(f"{prefix}.") and not is_off(name):
                 return name
     return None

@@ -16,16 +16,14 @@ from collections.abc import Callable
 import torch
 
 from tokenmill.errors import TokenmillError
-from tokenmill.kernels.checking.failed_passes import describe_error, find_memory_error
+from tokenmill.kernels.checking.failed_passes import describe_error, doubt_mismatch, find_memory_error
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, off_now, recording_use, turned_off
 from tokenmill.kernels.checking.search import find_faulty
 from tokenmill.kernels.checking.tolerance import rounding_unit, tolerance
 from tokenmill.kernels.checking.verdicts import CheckVerdict
 from tokenmill.parallel.collectives import gather_objects
-from tokenmill.training.first_step.passes import CheckWorkload, batch_workload, comparable_passes, run_pass
+from tokenmill.training.first_step.passes import CheckWorkload, comparable_passes, run_pass
 from tokenmill.training.first_step.sketches import LOSS, Reference, Sketches, kind_of
-from tokenmill.training.loader import Batch
-from tokenmill.training.parallel_model import ParallelModel
 
 __all__: list[str] = []
 
@@ -35,11 +33,6 @@ AroundPass = Callable[[], contextlib.AbstractContextManager[object]]
 _NOISE_MARGIN = 3.0
 """A deviation counts as rounding up to this multiple of what noise of a rounding's size does."""
 _MAX_NOISE_PASSES = 3  # one draw can be small by chance, above all for a parameter of few values
-
-
-def check_batch(model: ParallelModel, batch: Batch) -> CheckVerdict:
-    """Return ``check_workload`` for pretraining on this rank's slice of a microbatch."""
-    return check_workload(batch_workload(model, batch))
 
 
 def check_workload(work: CheckWorkload, around_pass: AroundPass = contextlib.nullcontext) -> CheckVerdict:
@@ -65,6 +58,7 @@ class _Comparison:
         # The roundings of the tokens average out in the loss.
         self._limits = defaultdict(lambda: limit, {LOSS: self._unit})
         self._error = ""
+        self._noise_failure = ""
         self._is_out_of_memory = False
 
     def judge(self) -> CheckVerdict:
@@ -90,7 +84,7 @@ class _Comparison:
             outcome="faulty" if faulty else "unexplained",
             off=faulty or remaining,
             used=used,
-            detail=detail,
+            detail=doubt_mismatch(detail, self._noise_failure) if math.isfinite(excess) else detail,
             excess=excess if math.isfinite(excess) else None,
         )
 
@@ -115,7 +109,10 @@ class _Comparison:
             if deviations is not None and self._find_worst(deviations)[1] <= 1:
                 return
             noisy = self._run_plain(seed)
-            for name, noise in reference.measure_deviations(noisy).items() if noisy else ():
+            if noisy is None:
+                self._noise_failure = self._error
+                continue
+            for name, noise in reference.measure_deviations(noisy).items():
                 if math.isfinite(noise):
                     self._limits[kind_of(name)] = max(self._limits[kind_of(name)], _NOISE_MARGIN * noise)
 
