@@ -16,6 +16,7 @@ from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill import storage
+from tokenmill.api import evaluation_run
 from tokenmill.cli import app
 from tokenmill.commit import find_commit
 from tokenmill.executors import attempt
@@ -124,6 +125,7 @@ def test_a_moved_run_is_repeated_without_its_module_recipe_and_input(executor, p
             {"name": "second.text", "num_files": 1, "has_weights": False, "different": []}
         ]
     assert "first.text" in mill("repeat copy --run-dir whole --set inputs.text=moved.txt").stdout
+    assert "first.text" in mill("repeat copy --run-dir whole").stdout  # it keeps that --set
     assert read_result("copy-repeat") == read_result("whole") == "in++"
     assert read_files("copy") == before
     for line in (
@@ -304,6 +306,32 @@ def test_a_training_with_a_deleted_layer_gives_the_same_weights(package):
     )
     assert first
     assert first == alone == whole
+
+
+@pytest.mark.slow
+def test_a_lengthened_training_is_named_and_its_repetition_finds_the_tokenizer(caplog):
+    rng = random.Random(0)
+    rows = [{"text": "".join(rng.choices("abcdefgh  ", k=500))} for _ in range(200)]
+    Path("texts.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    values = "inputs.documents=texts.jsonl tokenizer.vocab_size=300 train.preset=test train.seq_len=32"
+    values += " train.num_steps=5 warmup_steps=1 train.tasks=1 heldout_share=0.1"
+    mill(f"run llama-10m --run-dir run --set {' --set '.join(values.split())}")
+    assert json.loads(mill("record run --json").stdout)["changed_trainings"] == {}
+    mill("resume run --set train.num_steps=8")
+    Path("run").rename("copy")
+    Path("texts.jsonl").unlink()
+    change = "until step 5, num_steps was 5"
+    assert f"train: {change}" in mill("record copy").stdout
+    assert f"DIFFER from the original's.\nThe original was changed during its training: {change}." in (
+        mill("repeat copy").stdout
+    )
+    assert change in caplog.text
+    mill("export copy-repeat exported")
+    assert evaluation_run._locate("copy-repeat", "", is_dry_run=True)[1].endswith("/copy:tokenizer.tokenizer")
+    Path("copy").rename("moved")
+    assert "--tokenizer FOLDER" in mill("export copy-repeat other", 1).output
+    mill("export copy-repeat other --tokenizer moved")
+    assert read_files("other")[Path("other/tokenizer.json")] == Path("exported/tokenizer.json").read_bytes()
 
 
 def test_a_remote_run_has_no_data_files_and_needs_consent(tmp_path):

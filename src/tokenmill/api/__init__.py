@@ -20,6 +20,7 @@ The modules below both those and the commands::
     evaluation_run              the run that scores models
     placement                   the executor of a run
     changes                     configs that changed since the run was last started
+    repetition                  changed trainings, and the options of ``repeat``
     estimates, plan_view        predictions, and the plan as it is shown
     notifications, prometheus   alerts and metrics during a run
     model_options               options of loading and sampling

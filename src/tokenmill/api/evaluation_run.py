@@ -23,6 +23,7 @@ from tokenmill.executors.inputs.model_names import hub_name, path_or_hub
 from tokenmill.executors.inputs.other_runs import results_of
 from tokenmill.executors.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
 from tokenmill.executors.record.files import is_run
+from tokenmill.executors.record.originals import find_run_with_tokenizer
 from tokenmill.executors.run_state import folders_of, refuse_swept
 from tokenmill.inference.unfinished_runs import refuse_unfinished_training
 from tokenmill.models.by_name import fetch_model
@@ -227,7 +228,9 @@ def _locate(place: str, tokenizer: str, *, is_dry_run: bool) -> tuple[str, str]:
     run = run if colon and _is_run(run) else place
     if _is_run(run):
         checkpoint = place if run != place else _last(run, "checkpoint", "tokenmill status " + run)
-        return checkpoint, tokenizer or _last(run, "tokenizer", "name it: --tokenizer PATH")
+        if not tokenizer:
+            tokenizer = _last(find_run_with_tokenizer(run), "tokenizer", "name it: --tokenizer PATH")
+        return checkpoint, tokenizer
     found = fetch_model(path_or_hub(place), place, is_dry_run=is_dry_run)
     url = storage.absolute(found)
     if not storage.list_files(url):

@@ -6,6 +6,7 @@ import time
 
 from tokenmill import storage
 from tokenmill.api.placement import redactor_of
+from tokenmill.api.repetition.changed_trainings import describe_changed_trainings
 from tokenmill.api.saved_command import read_command
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError, InputError
@@ -41,6 +42,8 @@ def record(run_dir: RunArgument, *, output: Output) -> None:
     inputs = run["recipe"]["inputs"]
     stored = [url for name, urls in inputs.items() if name.startswith(STORED_PREFIX) for url in urls]
     rows = [("last command", typed), ("repeats", found.repeats)]
+    changed_trainings = describe_changed_trainings(run_url)
+    rows += [("changed training", f"{job}: {change}") for job, change in changed_trainings.items()]
     rows += [("stored result", url) for url in stored]
     rows += _list_choices(found)
     for index, software in enumerate(found.software):
@@ -55,6 +58,7 @@ def record(run_dir: RunArgument, *, output: Output) -> None:
             "recipe": run["name"],
             "command": typed,
             "identities": identities,
+            "changed_trainings": changed_trainings,
             "stored_results": stored,
             **plain(found),
         },

@@ -1,7 +1,10 @@
 """``tokenmill repeat``."""
 
+import contextlib
+import logging
+import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Annotated
 
@@ -11,12 +14,15 @@ from tokenmill import storage
 from tokenmill.api.driving import RecipeRun, RunMode, releasing, start_run
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
+from tokenmill.api.repetition.changed_trainings import describe_changed_trainings
+from tokenmill.api.repetition.options import SavedRepeat, recall_options, save_options
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config import parse_overrides
 from tokenmill.executors.changes import describe_changes
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
 from tokenmill.executors.frozen.snapshot import site_folders
+from tokenmill.executors.job import Recipe
 from tokenmill.executors.record import repeating
 from tokenmill.executors.secrets.declared import run_redactor
 from tokenmill.executors.secrets.streams import hide_in_streams
@@ -24,6 +30,8 @@ from tokenmill.operations.tables import print_table
 from tokenmill.recipes.repetition import load_repetition
 
 __all__: list[str] = []
+
+_log = logging.getLogger("tokenmill.driver")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,7 +67,7 @@ def repeat(
     """Compute a run again from its folder, with its recorded jobs and modules, and compare the results."""
     run_url = storage.absolute(run_dir).rstrip("/")
     new_url = storage.absolute(new_dir or f"{run_url}-repeat")
-    overrides = parse_overrides(manner.overrides)
+    parse_overrides(manner.overrides)  # a typo is refused before anything is written
     confirm_run(run_url)  # also for a dry run, which imports the modules
     hide_in_streams(run_redactor(run_url).text)
     repeating.refuse_used_folder(run_url, new_url)
@@ -73,7 +81,8 @@ def repeat(
     with repeating.use_stored_modules(run_url, software, "" if manner.dry_run else new_url):
         if not manner.dry_run:
             serve_torchrun_rank(placement, new_url)
-        recipe = load_repetition(run_url, overrides, manner.reuse or (), manner.write_outside or ())
+        recipe = _load_recipe(run_url, new_url, manner)
+        _warn_of_changed_trainings(run_url, recipe)
         if placement.site:
             site = site_of(make_executor(placement, only_look=True))
             repeating.refuse_hidden_modules(software, recipe.jobs, site_folders(site))
@@ -84,13 +93,43 @@ def repeat(
         _show_comparison(run_url, new_url, output)
 
 
-def _judge_weights(ports: Sequence[repeating.RepeatedPort]) -> Iterator[str]:
+def _load_recipe(run_url: str, new_url: str, manner: RepeatOptions) -> Recipe:
+    given = SavedRepeat(
+        overrides=tuple(manner.overrides or ()),
+        reuse=tuple(manner.reuse or ()),
+        write_outside=tuple(manner.write_outside or ()),
+        working_dir=os.getcwd(),
+    )
+    options = recall_options(new_url, given)
+    with contextlib.chdir(options.working_dir):
+        overrides = parse_overrides(options.overrides)
+        recipe = load_repetition(run_url, overrides, options.reuse, options.write_outside)
+    if not manner.dry_run:
+        save_options(new_url, options)
+    return recipe
+
+
+def _warn_of_changed_trainings(run_url: str, recipe: Recipe) -> None:
+    changes = describe_changed_trainings(run_url)
+    for job in recipe.jobs:
+        if job.name in changes:
+            _log.warning(
+                "job %s was changed during its training (%s). It is repeated with its last options from "
+                "the first step on, so its weights may differ",
+                job.name,
+                changes[job.name],
+            )
+
+
+def _judge_weights(ports: Sequence[repeating.RepeatedPort], changes: Mapping[str, str]) -> Iterator[str]:
     if any(port.different and not port.has_weights for port in ports):
         yield "Files that hold times or paths, such as metrics.jsonl, always differ."
     for port in ports:
         if port.has_weights:
             verdict = "DIFFER from the original's" if port.different else "are bitwise the same"
             yield f"The weights of {port.name} {verdict}."
+            if port.different and (change := changes.get(port.name.partition(".")[0])):
+                yield f"The original was changed during its training: {change}."
 
 
 def _show_comparison(run_url: str, new_url: str, output: Output) -> None:
@@ -102,7 +141,7 @@ def _show_comparison(run_url: str, new_url: str, output: Output) -> None:
         ]
         if rows:
             print_table(["result", "files", "different"], rows)
-            print(*_judge_weights(ports), sep="\n")
+            print(*_judge_weights(ports, describe_changed_trainings(run_url)), sep="\n")
         else:
             print("no job is complete in both runs yet; the same command compares them later")
         print(f"\nnew run: {new_url}")

@@ -21,6 +21,7 @@ from tokenmill.executors.inputs.model_names import hub_name, open_hub_model, pat
 from tokenmill.executors.inputs.weights_origin import refuse_adapter
 from tokenmill.executors.job import Piece
 from tokenmill.executors.record.files import is_run
+from tokenmill.executors.record.originals import find_run_with_tokenizer
 from tokenmill.executors.run_state import folders_of, refuse_swept
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
@@ -209,6 +210,8 @@ def folder_of(place: str, port: str) -> str:
 
 def _results(run: str, port: str, place: str, job: str = "") -> list[str]:
     """Folders that the complete jobs of a run have written to a port, in order of the jobs."""
+    if port == "tokenizer" and not job:
+        run = find_run_with_tokenizer(run)
     folders = []
     last = ""
     for name, folder in folders_of(run, job).items():

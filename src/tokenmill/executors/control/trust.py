@@ -36,6 +36,7 @@ _RECORDS = (
     "placement.json",
     "telling.json",
     "command.json",
+    "repeat.json",
     "code",
     "container",
     "jobs",
