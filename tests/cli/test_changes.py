@@ -47,6 +47,18 @@ def test_a_changed_config_is_reported_once(tmp_path: Path, config: dict[str, Any
     assert "had these values earlier" in changed_jobs(recipe(), url)[0]
 
 
+def test_an_alignment_job_that_enters_plain_mode_stays_the_same(tmp_path):
+    before, after = (
+        Recipe(
+            name="r", inputs={}, jobs=(Job(name="sft", entry="tokenmill.alignment.sft.run", config=config),)
+        )
+        for config in ({}, {"plain": True})
+    )
+    write_run(before, str(tmp_path), lay_out(before, str(tmp_path)))
+    [sentence] = changed_jobs(after, str(tmp_path))
+    assert sentence.endswith("is True): it stays the same job, and keeps the work that it has done")
+
+
 @pytest.mark.parametrize(
     ("values", "change"),
     [

@@ -27,8 +27,11 @@ def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
     """A message for each job whose config differs from the recorded one; ``run_dir`` need not exist."""
     if not is_run(run_dir):
         return []
-    before = {job["name"]: job for job in read_run(run_dir)["recipe"]["jobs"]}
+    run = read_run(run_dir)
+    before = {job["name"]: job for job in run["recipe"]["jobs"]}
+    identities = {row["identity"] for row in run["jobs"]}
     sentences = []
+    has_new_identity = False
     for name, node in lay_out(recipe, storage.absolute(run_dir)).items():
         if name not in before:
             continue
@@ -42,8 +45,10 @@ def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
                 before[name]["resources"]["tasks"], node.job.resources.tasks, "resources.tasks"
             )
         if changes:
-            sentences.append(_sentence(node, changes))
-    if sentences:
+            is_same_job = node.identity in identities
+            has_new_identity |= not is_same_job
+            sentences.append(_sentence(node, changes, is_same_job=is_same_job))
+    if has_new_identity:
         sentences.append(
             "(earlier results stay: the earlier command, with every --set that it had, brings them back)"
         )
@@ -69,14 +74,15 @@ def refuse_other_inputs(recipe: Recipe, folder: str) -> None:
             )
 
 
-def _sentence(node: Node, changes: Mapping[str, tuple[Any, Any]]) -> str:
+def _sentence(node: Node, changes: Mapping[str, tuple[Any, Any]], *, is_same_job: bool) -> str:
     shown = [
         f"{key} was {_shorten(old)}, is {_shorten(new)}"
         for key, (old, new) in list(changes.items())[:_MAX_SHOWN]
     ]
     more = f" and {len(changes) - _MAX_SHOWN} more" if len(changes) > _MAX_SHOWN else ""
-    step = _continued_step(node)
-    if step:
+    if is_same_job:
+        then = "it stays the same job, and keeps the work that it has done"
+    elif step := _continued_step(node):
         then = f"it continues from the checkpoint of step {step}, if its input files are as they were"
     elif is_job(node.folder.url):
         then = "it had these values earlier, and continues from there"

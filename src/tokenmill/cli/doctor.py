@@ -120,7 +120,8 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
     warn_of_fabric_settings(recipe, run_dir, executor)
     plan = _plan_recipe(options, [each for each in given if each not in of_doctor], recipe)
     if not output.quiet:
-        print(f"{'would check' if options.dry_run else 'checking'} {size}", file=sys.stderr)
+        later = ", and then the recipe's gangs; only those are shown" if plan and options.dry_run else ""
+        print(f"{'would check' if options.dry_run else 'checking'} {size}{later}", file=sys.stderr)
     if options.dry_run:
         if plan is not None:
             recipe = replace(recipe, jobs=tuple(each.jobs[0] for each in plan.gangs.values()))

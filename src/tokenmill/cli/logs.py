@@ -47,9 +47,11 @@ def logs(
                 if words:
                     print(f"{name}: its tasks ended before an attempt; their last output: {words}")
         elif target or failed:
+            gangs = {attempt["job"] for attempt in attempts if attempt.get("rank")}
             for attempt in attempts:
                 shard = f"{attempt['job']}/{attempt['shard']}"
-                print(f"=== {shard} attempt {attempt['attempt']} {_describe_outcome(attempt)}")
+                rank = f" (rank {attempt.get('rank', 0)})" if attempt["job"] in gangs else ""
+                print(f"=== {shard} attempt {attempt['attempt']} {_describe_outcome(attempt)}{rank}")
                 print(reports.log_tail(attempt["log"], tail or sys.maxsize).rstrip())
         else:
             columns = ["job", "shard", "attempt", "rank", "host", "outcome", "class", "seconds"]

@@ -121,11 +121,12 @@ def _find_socket_setting(site: Site) -> str:
     network = found["NCCL_NET"][0].lower()
     providers = [each for each in found["FI_PROVIDER"][0].lower().split(",") if each]
     has_only_sockets = all(NcclTransport(provider=each).uses_sockets for each in providers)
+    has_plugin = bool(network or providers) or _read_setting(site, "NCCL_NET_PLUGIN")[0] not in ("", "none")
     if network == "socket":
         name = "NCCL_NET"
     elif providers and has_only_sockets and not network.startswith("ib"):
         name = "FI_PROVIDER"
-    elif found["NCCL_IB_DISABLE"][0] == "1" and not network and not providers:  # else a plugin takes over
+    elif found["NCCL_IB_DISABLE"][0] == "1" and not has_plugin:
         name = "NCCL_IB_DISABLE"
     else:
         return ""

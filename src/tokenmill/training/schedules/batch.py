@@ -127,9 +127,10 @@ class BatchSchedule:
         unit = microbatch_size * dp
         for stage in self.stages:
             if stage.batch_size % unit:
+                beginning = f" from {stage.first_token} tokens on" if len(self.stages) > 1 else ""
                 raise ConfigError(
                     "a batch size does not divide into microbatches",
-                    where=f"batch_size from {stage.first_token} tokens on",
+                    where=f"batch_size{beginning}",
                     expected=f"a multiple of microbatch_size · dp = {microbatch_size} · {dp} = {unit}",
                     got=str(stage.batch_size),
                     fix=f"--set jobs.JOB.config.batch_size={self.rounded(unit).argument()}, or "

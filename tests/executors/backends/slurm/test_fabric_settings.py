@@ -105,6 +105,8 @@ def test_a_resume_in_another_shell_names_what_it_lacks(tmp_path, warnings):
         ({"NCCL_NET": "Socket"}, {"flags": {"export": "NCCL_NET=IB,ALL"}}, "NCCL_NET=Socket of your shell"),
         ({"NCCL_NET": "Socket"}, {"flags": {"export": "PATH,NCCL_NET"}}, "NCCL_NET=Socket of your shell"),
         ({"NCCL_IB_DISABLE": "1", "FI_PROVIDER": "cxi"}, {}, ""),
+        ({"NCCL_IB_DISABLE": "1"}, {"variables": {"NCCL_NET_PLUGIN": "ofi"}}, ""),
+        ({"NCCL_IB_DISABLE": "1", "NCCL_NET_PLUGIN": "none"}, {}, "NCCL_IB_DISABLE=1 of your shell"),
         ({"NCCL_IB_DISABLE": "0", "FI_PROVIDER": "^tcp"}, {}, ""),
     ],
 )
