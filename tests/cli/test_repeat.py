@@ -125,7 +125,9 @@ def test_a_moved_run_is_repeated_without_its_module_recipe_and_input(executor, p
             {"name": "second.text", "num_files": 1, "has_weights": False, "different": []}
         ]
     assert "first.text" in mill("repeat copy --run-dir whole --set inputs.text=moved.txt").stdout
-    assert "first.text" in mill("repeat copy --run-dir whole").stdout  # it keeps that --set
+    again = mill("repeat copy --run-dir whole --write-outside first")
+    assert "first.text" in again.stdout
+    assert "keeps --set inputs.text=moved.txt" in again.stderr
     assert read_result("copy-repeat") == read_result("whole") == "in++"
     assert read_files("copy") == before
     for line in (
@@ -318,9 +320,10 @@ def test_a_lengthened_training_is_named_and_its_repetition_finds_the_tokenizer(c
     mill(f"run llama-10m --run-dir run --set {' --set '.join(values.split())}")
     assert json.loads(mill("record run --json").stdout)["changed_trainings"] == {}
     mill("resume run --set train.num_steps=8")
+    mill("resume run --set train.num_steps=11")
     Path("run").rename("copy")
     Path("texts.jsonl").unlink()
-    change = "until step 5, num_steps was 5"
+    change = "until step 5, num_steps was 5; until step 8, num_steps was 8"
     assert f"train: {change}" in mill("record copy").stdout
     assert f"DIFFER from the original's.\nThe original was changed during its training: {change}." in (
         mill("repeat copy").stdout
@@ -328,6 +331,9 @@ def test_a_lengthened_training_is_named_and_its_repetition_finds_the_tokenizer(c
     assert change in caplog.text
     mill("export copy-repeat exported")
     assert evaluation_run._locate("copy-repeat", "", is_dry_run=True)[1].endswith("/copy:tokenizer.tokenizer")
+    for path in Path("copy").glob("jobs/train-*/starts.json"):
+        path.write_text("{")
+    assert "changed training" not in mill("record copy").stdout
     Path("copy").rename("moved")
     assert "--tokenizer FOLDER" in mill("export copy-repeat other", 1).output
     mill("export copy-repeat other --tokenizer moved")

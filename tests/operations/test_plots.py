@@ -41,7 +41,7 @@ def titles(report):
 def test_a_training_that_is_no_gang_has_its_plots(folder):
     assert "curves" not in collect(folder.run_url)["jobs"][0]
     report_of(folder, [{"step": 1, "loss": 4}, {"step": 2, "loss": 3}])
-    job = collect(folder.run_url, with_curves=False)["jobs"][0] | {"state": "complete"}
+    job = collect(folder.run_url, with_curves=False)["jobs"][0] | {"state": "complete", "num_shards": 1}
     assert job["layout"] != "gang"
     assert [figure["title"] for figure in add_curves(job)["curves"]] == ["Loss"]
 

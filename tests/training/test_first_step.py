@@ -342,8 +342,13 @@ def test_an_error_of_torchs_grouped_matmul_costs_one_attempt(tmp_path):
             assert grouped_mm.grouped_mm(*arguments).eq(16).all()
 
 
-@pytest.mark.parametrize(("error", "off"), [(RuntimeError(), [tuple(FAST_PATHS)]), (OSError(), [])])
-def test_an_error_that_names_no_fast_path_leads_to_plain_mode(error, off, tmp_path):
+@pytest.mark.parametrize(
+    ("error", "off"), [(RuntimeError(), [tuple(FAST_PATHS)]), (OSError(), []), (MemoryError(), [])]
+)
+def test_an_error_that_names_no_fast_path_leads_to_plain_mode_if_it_comes_again(error, off, tmp_path):
+    for rank in (0, 1):
+        spare_next_attempt(str(tmp_path), "training", error, rank=rank, num_passes=2)
+    assert not read_verdicts(str(tmp_path))
     spare_next_attempt(str(tmp_path), "training", error, rank=1, num_passes=2)
     assert [verdict.off for verdict in read_verdicts(str(tmp_path)).values()] == off
 

@@ -97,13 +97,12 @@ def _load_recipe(run_url: str, new_url: str, manner: RepeatOptions) -> Recipe:
     given = SavedRepeat(
         overrides=tuple(manner.overrides or ()),
         reuse=tuple(manner.reuse or ()),
-        write_outside=tuple(manner.write_outside or ()),
         working_dir=os.getcwd(),
     )
     options = recall_options(new_url, given)
     with contextlib.chdir(options.working_dir):
         overrides = parse_overrides(options.overrides)
-        recipe = load_repetition(run_url, overrides, options.reuse, options.write_outside)
+        recipe = load_repetition(run_url, overrides, options.reuse, manner.write_outside or ())
     if not manner.dry_run:
         save_options(new_url, options)
     return recipe

@@ -29,6 +29,7 @@ from tokenmill.errors import GangError, TokenmillError, VersionError
 from tokenmill.executors import secrets
 from tokenmill.executors.array import PoolLink, work_array
 from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.evidence.earlier import OTHER_IMAGE_MESSAGE
 from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.packages import check_packages
 from tokenmill.executors.frozen.versions import check_code, code_digest, read_driver_version
@@ -144,7 +145,7 @@ def _enter_container(code: str) -> None:
     """Refuse another tokenmill than the driver's; keep compiled kernels where they outlive the container."""
     if code != code_digest():
         raise VersionError(
-            "the container has another tokenmill than the driver",
+            OTHER_IMAGE_MESSAGE,
             where=str(Path(tokenmill.__file__).parent),
             expected=f"source with digest {code}",
             got=f"tokenmill {tokenmill.__version__} with digest {code_digest()}",

@@ -98,9 +98,10 @@ def add_curves(job: dict[str, Any]) -> dict[str, Any]:
     """Return a job of a report with its ``curves`` and ``curve_notes``, if it is a training."""
     if job["state"] == "waiting":
         return job
-    # A training of one rank need not be a gang.
-    if job["layout"] != "gang" and not storage.list_names(storage.join(job["folder"], "curves")):
-        return job
+    if job["layout"] != "gang":  # a training of one rank need not be one
+        is_whole = job["num_shards"] == 1
+        if not (is_whole and storage.list_names(storage.join(job["folder"], "curves"))):
+            return job
     from tokenmill.operations.report_sections.curves import collect_curves  # it imports numpy
 
     has_plots = any(is_curve(job, figure) for figure in job["figures"])

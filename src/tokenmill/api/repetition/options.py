@@ -1,33 +1,65 @@
-"""The options of a repetition, which its folder keeps for a later ``repeat`` that gives none."""
+"""The options of a repetition, which its folder keeps for a later ``repeat`` that leaves them out.
+
+``--write-outside`` is not among them: a permission is given each time.
+"""
 
 import os
+import shlex
+import sys
 from dataclasses import asdict, dataclass, replace
 
 from tokenmill import config, storage
+from tokenmill.errors import VersionError
+from tokenmill.installer import upgrade_hint
 
 __all__: list[str] = []
 
 _FILE = "repeat.json"
+_FORMAT = 1
 
 
 @dataclass(frozen=True, kw_only=True)
 class SavedRepeat:
-    """The arguments of ``repeat`` that decide its jobs."""
+    """The ``--set`` and ``--reuse`` of ``repeat``."""
 
     overrides: tuple[str, ...]
     reuse: tuple[str, ...]
-    write_outside: tuple[str, ...]
     working_dir: str
     """The folder from which relative paths begin."""
+    format: int = _FORMAT
 
 
 def recall_options(new_url: str, given: SavedRepeat) -> SavedRepeat:
-    """Return the given options, or those of the last command if there are none."""
+    """Return the given options, with the last command's for each kind that is left out; print those.
+
+    Raises:
+        VersionError: a later release has saved them.
+    """
     url = storage.join(new_url, _FILE)
-    if given.overrides or given.reuse or given.write_outside or not storage.exists(url):
+    if not storage.exists(url):
         return given
-    saved = config.build(SavedRepeat, storage.read_json(url), url)
-    return saved if os.access(saved.working_dir, os.X_OK) else replace(saved, working_dir=given.working_dir)
+    stored = storage.read_json(url)
+    if stored["format"] != _FORMAT:
+        raise VersionError(
+            "a file of a later release",
+            where=url,
+            expected=f"format {_FORMAT}",
+            got=str(stored["format"]),
+            fix=upgrade_hint(),
+        )
+    saved = config.build(SavedRepeat, stored, url)
+    options = given
+    recalled = []
+    if saved.overrides and not given.overrides:
+        folder = saved.working_dir if os.access(saved.working_dir, os.X_OK) else given.working_dir
+        options = replace(options, overrides=saved.overrides, working_dir=folder)
+        recalled += [f"--set {shlex.quote(each)}" for each in saved.overrides]
+    if not given.reuse:
+        options = replace(options, reuse=saved.reuse)
+        recalled += [f"--reuse {shlex.quote(each)}" for each in saved.reuse]
+    if recalled:
+        print(f"the repetition keeps {' '.join(recalled)}; another --run-dir has none", file=sys.stderr)
+    return options
 
 
 def save_options(new_url: str, options: SavedRepeat) -> None:

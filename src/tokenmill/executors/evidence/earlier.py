@@ -14,6 +14,8 @@ __all__ = ["summary"]
 MAX_SUMMARY_CHARACTERS = 400
 PEER_LOSS_PREFIX = "GangError: "
 """Frozen code of those releases recognises a rank that only lost its peers by this beginning."""
+OTHER_IMAGE_MESSAGE = "the container has another tokenmill than the driver"
+"""A driver looks for these words in the output of a worker that is, by their meaning, of another release."""
 _TYPE = re.compile(r"(?:rank \d+ of \d+ on \S+: )?(\w+): ")
 _GANG_ATTEMPT = re.compile(r"-s(\d+)r(\d+)(?:n(\d+))?$")
 _DEVICE_LINE = re.compile(r"device ([^\s,]+)")

@@ -4,10 +4,11 @@ import re
 
 import torch
 
+from tokenmill import storage
 from tokenmill.errors import GpuMemoryError
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, in_plain_mode
 from tokenmill.kernels.checking.search import find_suspect
-from tokenmill.kernels.checking.verdicts import CheckVerdict, write_verdict
+from tokenmill.kernels.checking.verdicts import CheckVerdict, read_verdicts, write_verdict
 
 __all__: list[str] = []
 
@@ -80,5 +81,10 @@ def spare_next_attempt(url: str, subject: str, error: Exception, *, rank: int, n
         write_verdict(url, subject, verdict)
     elif suspect := find_suspect(error):  # the subject stays open, so the other fast paths get checked
         write_verdict(url, suspect, CheckVerdict(outcome="faulty", off=(suspect,), detail=detail))
-    elif not isinstance(error, OSError):  # as in torch's own backward passes; plain mode has just worked
-        write_verdict(url, subject, CheckVerdict(outcome="unexplained", off=tuple(FAST_PATHS), detail=detail))
+    elif not isinstance(error, OSError | MemoryError):  # as in torch's own backward passes
+        # Plain mode has just worked, but a bad node may be the cause, unless the error comes again.
+        mark = storage.join(url, f"{subject}.rank{rank}.{type(error).__name__}")
+        if storage.exists(mark) and subject not in read_verdicts(url):
+            verdict = CheckVerdict(outcome="unexplained", off=tuple(FAST_PATHS), detail=detail)
+            write_verdict(url, subject, verdict)
+        storage.write_atomic(mark, detail.encode())

@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 import tokenmill
 from tokenmill import storage
-from tokenmill.errors import SubmissionError, VersionError
+from tokenmill.errors import SubmissionError
+from tokenmill.executors.evidence.earlier import OTHER_IMAGE_MESSAGE
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.sites.container import Container
 from tokenmill.executors.sites.site import Site
@@ -33,7 +34,7 @@ _SAME_CODE = (
 _FAULTS = (
     _Fault(r"No module named '?tokenmill\b", "the image has no tokenmill", _SAME_CODE, 1),
     _Fault(
-        rf"\b{VersionError.__name__}: |unrecognized arguments: --code",
+        f"{OTHER_IMAGE_MESSAGE}|unrecognized arguments: --code",
         "the image has another version of tokenmill",
         _SAME_CODE,
         1,
