@@ -343,14 +343,24 @@ def test_an_error_of_torchs_grouped_matmul_costs_one_attempt(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("error", "off"), [(RuntimeError(), [tuple(FAST_PATHS)]), (OSError(), []), (MemoryError(), [])]
+    ("error", "off"),
+    [
+        (RuntimeError("strides should be multiple of 16 bytes"), [tuple(FAST_PATHS)]),
+        (RuntimeError("CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error"), []),
+        (RuntimeError("DefaultCPUAllocator: can't allocate memory"), []),
+        (OSError(), []),
+        (MemoryError(), []),
+    ],
 )
-def test_an_error_that_names_no_fast_path_leads_to_plain_mode_if_it_comes_again(error, off, tmp_path):
-    for rank in (0, 1):
-        spare_next_attempt(str(tmp_path), "training", error, rank=rank, num_passes=2)
-    assert not read_verdicts(str(tmp_path))
+def test_an_error_that_names_no_fast_path_leads_to_plain_mode_unless_a_node_may_be_bad(error, off, tmp_path):
     spare_next_attempt(str(tmp_path), "training", error, rank=1, num_passes=2)
     assert [verdict.off for verdict in read_verdicts(str(tmp_path)).values()] == off
+
+
+def test_such_an_error_does_not_replace_the_verdict_of_another_rank(tmp_path):
+    for rank, error in enumerate([torch.OutOfMemoryError(), RuntimeError()]):
+        spare_next_attempt(str(tmp_path), "training", error, rank=rank, num_passes=2)
+    assert read_verdicts(str(tmp_path))["training"].outcome == "unchecked"
 
 
 @pytest.mark.slow

@@ -4,7 +4,6 @@ import re
 
 import torch
 
-from tokenmill import storage
 from tokenmill.errors import GpuMemoryError
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, in_plain_mode
 from tokenmill.kernels.checking.search import find_suspect
@@ -16,6 +15,7 @@ _MAX_CHARACTERS = 300
 _PASSES_IF_EQUAL = 2
 _LIBRARY_ERROR = re.compile(r"(?i:cuda|hip)\b.*\bout of memory|_STATUS_ALLOC_FAILED|Failed to CUDA \w*alloc")
 """The words of CUDA, Triton, cuBLAS and NCCL, which have no class of exception for this."""
+_NODE_ERROR = re.compile(r"(CUDA|HIP)( driver)? error|NCCL|can't allocate memory")
 _STICKY_ERROR = re.compile(
     r"illegal (memory access|instruction)|misaligned address|device-side assert|launch failure|uncorrectable"
 )
@@ -65,6 +65,11 @@ def is_sticky(error: Exception) -> bool:
     return _STICKY_ERROR.search(str(error)) is not None
 
 
+def _may_be_of_node(error: Exception) -> bool:
+    """Return whether a GPU, its driver or the host may be at fault, so that another node would do."""
+    return isinstance(error, OSError | MemoryError) or _NODE_ERROR.search(str(error)) is not None
+
+
 def spare_next_attempt(url: str, subject: str, error: Exception, *, rank: int, num_passes: int) -> None:
     """Store what the next attempt must leave out, so that it does not end with the same error.
 
@@ -81,10 +86,6 @@ def spare_next_attempt(url: str, subject: str, error: Exception, *, rank: int, n
         write_verdict(url, subject, verdict)
     elif suspect := find_suspect(error):  # the subject stays open, so the other fast paths get checked
         write_verdict(url, suspect, CheckVerdict(outcome="faulty", off=(suspect,), detail=detail))
-    elif not isinstance(error, OSError | MemoryError):  # as in torch's own backward passes
-        # Plain mode has just worked, but a bad node may be the cause, unless the error comes again.
-        mark = storage.join(url, f"{subject}.rank{rank}.{type(error).__name__}")
-        if storage.exists(mark) and subject not in read_verdicts(url):
-            verdict = CheckVerdict(outcome="unexplained", off=tuple(FAST_PATHS), detail=detail)
-            write_verdict(url, subject, verdict)
-        storage.write_atomic(mark, detail.encode())
+    elif not _may_be_of_node(error) and subject not in read_verdicts(url):
+        # An error in torch's own backward passes names no fast path, but plain mode has just worked.
+        write_verdict(url, subject, CheckVerdict(outcome="unexplained", off=tuple(FAST_PATHS), detail=detail))

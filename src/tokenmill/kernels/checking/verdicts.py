@@ -99,8 +99,6 @@ def read_verdicts(url: str) -> dict[str, CheckVerdict]:
     """Return the verdicts in a folder of ``verdicts_url``, by their subjects."""
     found = {}
     for name in storage.list_names(url):
-        if not name.endswith(".json"):  # the mark of an error
-            continue
         stored = storage.read_json(storage.join(url, name))
         paths = {key: tuple(stored[key]) for key in ("off", "used")}
         found[name.removesuffix(".json")] = CheckVerdict(**stored | paths)
