@@ -171,6 +171,17 @@ def test_a_model_that_amplifies_rounding_raises_no_alarm(monkeypatch):
     assert check(learner).outcome == "faulty"
 
 
+@pytest.mark.parametrize(("deviation", "num_draws"), [(0.09, 1), (0.274, 4), (0.9, 3)])
+def test_only_a_near_miss_gets_more_than_three_draws_of_noise(deviation, num_draws):
+    """These draws are those of a sound Mamba-2 in bfloat16, whose worst token deviated by 0.274."""
+    draws = [{"a token": noise} for noise in (0.033, 0.032, 0.085, 0.228)]
+    reference = mock.Mock(**{"measure_deviations.side_effect": draws})
+    with mock.patch.object(comparison._Comparison, "_run_plain") as run_plain:
+        judge = comparison._Comparison(mock.Mock(model=small_learner().model), None)
+        judge._widen_limits(reference, {"a token": deviation})
+    assert run_plain.call_count == num_draws
+
+
 @pytest.mark.slow
 def test_fp8_raises_no_alarm():
     with gpu_paths():

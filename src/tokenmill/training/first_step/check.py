@@ -32,7 +32,10 @@ AroundPass = Callable[[], contextlib.AbstractContextManager[object]]
 
 _NOISE_MARGIN = 3.0
 """A deviation counts as rounding up to this multiple of what noise of a rounding's size does."""
-_MAX_NOISE_PASSES = 3  # one draw can be small by chance, above all for a parameter of few values
+_NUM_NOISE_PASSES = 3  # one draw can be small by chance, above all for a parameter of few values
+_MAX_NOISE_PASSES = 8
+"""A near miss gets more draws: the error of the worst token has a long tail, which a few draws can miss."""
+_MAX_NEAR_EXCESS = 2.0
 
 
 def check_workload(work: CheckWorkload, around_pass: AroundPass = contextlib.nullcontext) -> CheckVerdict:
@@ -106,7 +109,8 @@ class _Comparison:
     def _widen_limits(self, reference: Reference, deviations: dict[str, float] | None) -> None:
         """Measure how far this model amplifies rounding, for as long as some deviation is unexplained."""
         for seed in range(1, _MAX_NOISE_PASSES + 1):
-            if deviations is not None and self._find_worst(deviations)[1] <= 1:
+            excess = math.inf if deviations is None else self._find_worst(deviations)[1]
+            if excess <= 1 or (seed > _NUM_NOISE_PASSES and excess > _MAX_NEAR_EXCESS):
                 return
             noisy = self._run_plain(seed)
             if noisy is None:
