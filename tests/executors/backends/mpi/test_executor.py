@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 
+import psutil
 import pytest
 from entries import SUPPORT, make_recipe
 
@@ -201,12 +202,23 @@ def test_a_killed_rank_ends_its_world_and_nothing_is_lost(
     run_recipe(recipe, str(tmp_path / "reference"), LocalExecutor())
     run, shot = tmp_path / "run", list[int]()
 
+    def stop_within_attempt() -> bool:
+        """The attempt may end between a look and a signal, so this looks again while the rank is stopped."""
+        if (pid := ranks_at_work(run).get(rank)) is None:
+            return False
+        os.kill(pid, signal.SIGSTOP)
+        until(lambda: psutil.Process(pid).status() == psutil.STATUS_STOPPED, "the rank does not stop")
+        folder = folder_of(run, "upper")
+        running = [each for each in folder.attempts() if (each["pid"], each["outcome"]) == (pid, "running")]
+        if running and not folder.is_done(running[0]["shard"]):
+            shot.append(pid)
+        else:
+            os.kill(pid, signal.SIGCONT)
+        return bool(shot)
+
     def shoot() -> None:
         until(lambda: run.exists() and len(list(run.glob("jobs/upper-*/done/*/*"))) >= 6, "no shard is done")
-        until(
-            lambda: shot.extend(pid for at, pid in ranks_at_work(run).items() if at == rank) or bool(shot),
-            "idle",
-        )
+        until(stop_within_attempt, "idle")
         os.kill(shot[0], signal.SIGKILL)
 
     thread = threading.Thread(target=shoot)
