@@ -171,11 +171,14 @@ def test_a_model_that_amplifies_rounding_raises_no_alarm(monkeypatch):
     assert check(learner).outcome == "faulty"
 
 
-@pytest.mark.parametrize(("deviation", "num_draws"), [(0.09, 1), (0.274, 4), (0.9, 3)])
-def test_only_a_near_miss_gets_more_than_three_draws_of_noise(deviation, num_draws):
+@pytest.mark.parametrize(
+    ("deviation", "has_rows", "num_draws"),
+    [(0.09, True, 1), (0.274, True, 4), (0.9, True, 3), (0.274, False, 3)],
+)
+def test_only_a_near_miss_of_tokens_gets_more_than_three_draws_of_noise(deviation, has_rows, num_draws):
     """These draws are those of a sound Mamba-2 in bfloat16, whose worst token deviated by 0.274."""
     draws = [{"a token": noise} for noise in (0.033, 0.032, 0.085, 0.228)]
-    reference = mock.Mock(**{"measure_deviations.side_effect": draws})
+    reference = mock.Mock(**{"measure_deviations.side_effect": draws, "has_rows.return_value": has_rows})
     with mock.patch.object(comparison._Comparison, "_run_plain") as run_plain:
         judge = comparison._Comparison(mock.Mock(model=small_learner().model), None)
         judge._widen_limits(reference, {"a token": deviation})

@@ -109,8 +109,9 @@ class _Comparison:
     def _widen_limits(self, reference: Reference, deviations: dict[str, float] | None) -> None:
         """Measure how far this model amplifies rounding, for as long as some deviation is unexplained."""
         for seed in range(1, _MAX_NOISE_PASSES + 1):
-            excess = math.inf if deviations is None else self._find_worst(deviations)[1]
-            if excess <= 1 or (seed > _NUM_NOISE_PASSES and excess > _MAX_NEAR_EXCESS):
+            if deviations is not None and self._find_worst(deviations)[1] <= 1:
+                return
+            if seed > _NUM_NOISE_PASSES and not (deviations and self._is_near_miss(reference, deviations)):
                 return
             noisy = self._run_plain(seed)
             if noisy is None:
@@ -119,6 +120,13 @@ class _Comparison:
             for name, noise in reference.measure_deviations(noisy).items():
                 if math.isfinite(noise):
                     self._limits[kind_of(name)] = max(self._limits[kind_of(name)], _NOISE_MARGIN * noise)
+
+    def _is_near_miss(self, reference: Reference, deviations: dict[str, float]) -> bool:
+        """Return whether only single tokens are beyond their limits, and not by much."""
+        return all(
+            deviation <= self._limits[kind_of(name)] * (_MAX_NEAR_EXCESS if reference.has_rows(name) else 1)
+            for name, deviation in deviations.items()
+        )
 
     def _find_worst(self, deviations: dict[str, float]) -> tuple[str, float]:
         excesses = {name: deviation / self._limits[kind_of(name)] for name, deviation in deviations.items()}

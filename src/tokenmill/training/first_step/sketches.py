@@ -95,7 +95,7 @@ def kind_of(name: str) -> str:
 
 
 class Reference:
-    """Plain mode's sketches, with which those of other passes are compared. All methods are collectives.
+    """Plain mode's sketches, with which those of other passes are compared. Comparisons are collectives.
 
     Args:
         expected: this rank's sketches, on the host.
@@ -135,9 +135,13 @@ class Reference:
                 deviations[name] *= _FEW_VALUES_SPREAD
         return deviations
 
+    def has_rows(self, name: str) -> bool:
+        """Return whether a value is compared token by token."""
+        return name in self._token_names
+
     def locate(self, name: str, found: Sketches) -> str:
         """Return the name of a value, with the row and the rank at which it deviates most, if it has rows."""
-        if name not in self._token_names:
+        if not self.has_rows(name):
             return name
         local = self._find_worst_row(name, found) if name in self._expected.tokens else (-1.0, 0)
         deviations, rows = zip(*gather_objects(local, self._everyone), strict=True)
