@@ -28,7 +28,7 @@ from tokenmill.operations.training_labels import collect_events
 from tokenmill.parallel.linear import OwnMatmuls
 from tokenmill.training.first_step import check as comparison
 from tokenmill.training.first_step import job, passes, pretraining
-from tokenmill.training.first_step.sketches import Reference, Sketches
+from tokenmill.training.first_step.sketches import LOSS, Reference, Sketches
 from tokenmill.training.optimization.fp8 import use_fp8
 from tokenmill.training.parallel_config import ParallelConfig
 
@@ -172,16 +172,24 @@ def test_a_model_that_amplifies_rounding_raises_no_alarm(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("deviation", "has_rows", "num_draws"),
-    [(0.09, True, 1), (0.274, True, 4), (0.9, True, 3), (0.274, False, 3)],
+    ("deviations", "fourth_draw", "num_draws"),
+    [
+        ({"a token": 0.09}, 0.228, 1),
+        ({"a token": 0.274}, 0.228, 4),
+        ({"a token": 0.274}, 0.03, 8),
+        ({"a token": 0.9}, 0.228, 3),
+        ({"a token": 0.274, "a gradient": 0.274}, 0.228, 3),
+        ({LOSS: 0.274}, 0.228, 3),
+    ],
 )
-def test_only_a_near_miss_of_tokens_gets_more_than_three_draws_of_noise(deviation, has_rows, num_draws):
-    """These draws are those of a sound Mamba-2 in bfloat16, whose worst token deviated by 0.274."""
-    draws = [{"a token": noise} for noise in (0.033, 0.032, 0.085, 0.228)]
-    reference = mock.Mock(**{"measure_deviations.side_effect": draws, "has_rows.return_value": has_rows})
+def test_only_a_near_miss_of_tokens_gets_more_than_three_draws_of_noise(deviations, fourth_draw, num_draws):
+    """A sound Mamba-2 in bfloat16 had these draws, 0.228 as the fourth, and a token off by 0.274."""
+    reference = mock.Mock(has_rows=lambda name: name != "a gradient")
+    draws = [0.033, 0.032, 0.085, fourth_draw, *[0.03] * 5]
+    reference.measure_deviations.side_effect = [dict.fromkeys(deviations, noise) for noise in draws]
     with mock.patch.object(comparison._Comparison, "_run_plain") as run_plain:
         judge = comparison._Comparison(mock.Mock(model=small_learner().model), None)
-        judge._widen_limits(reference, {"a token": deviation})
+        judge._widen_limits(reference, deviations)
     assert run_plain.call_count == num_draws
 
 
@@ -362,6 +370,7 @@ def test_an_error_of_torchs_grouped_matmul_costs_one_attempt(tmp_path):
         (RuntimeError("strides should be multiple of 16 bytes"), [tuple(FAST_PATHS)]),
         (RuntimeError("CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error"), []),
         (RuntimeError("DefaultCPUAllocator: can't allocate memory"), []),
+        (RuntimeError("CUDA error: CUBLAS_STATUS_NOT_SUPPORTED when calling gemm"), [tuple(FAST_PATHS)]),
         (OSError(), []),
         (MemoryError(), []),
     ],

@@ -16,6 +16,10 @@ _PASSES_IF_EQUAL = 2
 _LIBRARY_ERROR = re.compile(r"(?i:cuda|hip)\b.*\bout of memory|_STATUS_ALLOC_FAILED|Failed to CUDA \w*alloc")
 """The words of CUDA, Triton, cuBLAS and NCCL, which have no class of exception for this."""
 _NODE_ERROR = re.compile(r"(CUDA|HIP)( driver)? error|NCCL|can't allocate memory")
+_ARGUMENT_ERROR = re.compile(
+    r"NOT_SUPPORTED|INVALID_VALUE|invalid (configuration )?argument|no kernel image|too many resources"
+)
+"""CUDA's and cuBLAS's words for a call that would fail on every node."""
 _STICKY_ERROR = re.compile(
     r"illegal (memory access|instruction)|misaligned address|device-side assert|launch failure|uncorrectable"
 )
@@ -67,7 +71,9 @@ def is_sticky(error: Exception) -> bool:
 
 def _may_be_of_node(error: Exception) -> bool:
     """Return whether a GPU, its driver or the host may be at fault, so that another node would do."""
-    return isinstance(error, OSError | MemoryError) or _NODE_ERROR.search(str(error)) is not None
+    if isinstance(error, OSError | MemoryError):
+        return True
+    return _NODE_ERROR.search(str(error)) is not None and not _ARGUMENT_ERROR.search(str(error))
 
 
 def spare_next_attempt(url: str, subject: str, error: Exception, *, rank: int, num_passes: int) -> None:

@@ -123,10 +123,11 @@ class _Comparison:
 
     def _is_near_miss(self, reference: Reference, deviations: dict[str, float]) -> bool:
         """Return whether only single tokens are beyond their limits, and not by much."""
-        return all(
-            deviation <= self._limits[kind_of(name)] * (_MAX_NEAR_EXCESS if reference.has_rows(name) else 1)
-            for name, deviation in deviations.items()
-        )
+        for name, deviation in deviations.items():
+            allowed = _MAX_NEAR_EXCESS if reference.has_rows(name) and name != LOSS else 1
+            if deviation > allowed * self._limits[kind_of(name)]:
+                return False
+        return True
 
     def _find_worst(self, deviations: dict[str, float]) -> tuple[str, float]:
         excesses = {name: deviation / self._limits[kind_of(name)] for name, deviation in deviations.items()}
