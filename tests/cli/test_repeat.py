@@ -10,6 +10,7 @@ import subprocess
 import sys
 import zipfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
@@ -17,10 +18,12 @@ from typer.testing import CliRunner
 import tokenmill
 from tokenmill import storage
 from tokenmill.api import evaluation_run
+from tokenmill.api.repetition import changed_trainings
 from tokenmill.cli import app
 from tokenmill.commit import find_commit
 from tokenmill.executors import attempt
 from tokenmill.executors.control import trust
+from tokenmill.executors.job import Job
 from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.record.fields import RunSoftware
 from tokenmill.executors.record.repeating import list_changed_modules
@@ -348,6 +351,14 @@ def test_a_remote_run_has_no_data_files_and_needs_consent(tmp_path):
     assert "lost_idea/entry.py" in mill(f"repeat {remote} --dry-run", 1).output
     assert "lost_idea" not in sys.modules
     mill(f"repeat {remote} --run-dir again --trust-run")
+
+
+def test_the_earlier_options_of_a_training_are_shown_without_secrets():
+    earlier, later = (
+        SimpleNamespace(job=Job(name="train", entry="a.b", config={"address": address}))
+        for address in ("https://example.org/?token=hunter2hunter2", "other")
+    )
+    assert changed_trainings._describe_options(earlier, later) == "address was https://example.org/?token=***"
 
 
 def test_a_replaced_secret_and_a_private_folder_stay_hidden(caplog):

@@ -9,6 +9,7 @@ from tokenmill.executors.changes import describe_changes
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.record.files import is_job
 from tokenmill.executors.run_state import folders_of, skip_if_damaged
+from tokenmill.executors.secrets.declared import build_redactor
 from tokenmill.training.samples.starts import read_starts
 
 __all__: list[str] = []
@@ -46,5 +47,6 @@ def _trace_changes(name: str, last: JobFolder) -> Iterator[str]:
 def _describe_options(earlier: JobFolder, later: JobFolder) -> str:
     differences = find_differences(earlier.job.config, later.job.config, missing="not set")
     differences |= find_differences(earlier.job.resources.tasks, later.job.resources.tasks, "resources.tasks")
-    values = [f"{key} was {old}" for key, (old, _) in differences.items()]
+    redactor = build_redactor(earlier.job.config, {}, ())  # the run no longer declares a replaced secret
+    values = [redactor.text(f"{key} was {old}") for key, (old, _) in differences.items()]
     return describe_changes(values) or "it had its last options"
