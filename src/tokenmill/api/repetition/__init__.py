@@ -1,4 +1,4 @@
-"""What ``record`` and ``repeat`` know beyond a run's record.
+"""The facts that ``record`` and ``repeat`` need beyond a run's record.
 
 ``changed_trainings`` finds the trainings that the last command does not describe, and ``options`` keeps the
 arguments of a repetition.
