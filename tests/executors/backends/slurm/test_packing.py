@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 from entries import lab_site
+from pool_jobs import wait_for
 from typer.testing import CliRunner
 
 from tokenmill import storage
@@ -220,6 +221,8 @@ def test_pools_on_a_real_cluster(real_slurm, tmp_path, max_jobs):
     folder = lay_out(recipe, str(tmp_path / "run"))["work"].folder
     assert len(launches_of(folder)) == 1
     assert len({record["scheduler_id"] for record in folder.attempts()}) == (1 if max_jobs else 2)
+    # Another worker may finish the shard, and so the run, before the pool has recorded the death.
+    wait_for(lambda: all(record["outcome"] != "running" for record in folder.attempts()))
     assert [record["class"] for record in folder.attempts() if record["outcome"] == "lost"] == ["killed"]
 
 
