@@ -371,6 +371,7 @@ def test_an_error_of_torchs_grouped_matmul_costs_one_attempt(tmp_path):
         (RuntimeError("CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error"), []),
         (RuntimeError("DefaultCPUAllocator: can't allocate memory"), []),
         (RuntimeError("CUDA error: CUBLAS_STATUS_NOT_SUPPORTED when calling gemm"), [tuple(FAST_PATHS)]),
+        (RuntimeError("NCCL error: Cuda failure 1 'invalid argument'"), []),
         (OSError(), []),
         (MemoryError(), []),
     ],

@@ -15,7 +15,7 @@ _MAX_CHARACTERS = 300
 _PASSES_IF_EQUAL = 2
 _LIBRARY_ERROR = re.compile(r"(?i:cuda|hip)\b.*\bout of memory|_STATUS_ALLOC_FAILED|Failed to CUDA \w*alloc")
 """The words of CUDA, Triton, cuBLAS and NCCL, which have no class of exception for this."""
-_NODE_ERROR = re.compile(r"(CUDA|HIP)( driver)? error|NCCL|can't allocate memory")
+_NODE_ERROR = re.compile(r"(CUDA|HIP)( driver)? error|can't allocate memory")
 _ARGUMENT_ERROR = re.compile(
     r"NOT_SUPPORTED|INVALID_VALUE|invalid (configuration )?argument|no kernel image|too many resources"
 )
@@ -71,7 +71,7 @@ def is_sticky(error: Exception) -> bool:
 
 def _may_be_of_node(error: Exception) -> bool:
     """Return whether a GPU, its driver or the host may be at fault, so that another node would do."""
-    if isinstance(error, OSError | MemoryError):
+    if isinstance(error, OSError | MemoryError) or "NCCL" in str(error):
         return True
     return _NODE_ERROR.search(str(error)) is not None and not _ARGUMENT_ERROR.search(str(error))
 
