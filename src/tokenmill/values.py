@@ -447,13 +447,14 @@ def _describe_range(
 # Defaults, and the way back to plain values
 
 
-def added(default: T) -> T:
+def added(default: T, *, compare: bool = True) -> T:
     """Declare the default of a field that a released config did not have.
 
     ``plain`` leaves the field out while it has this value, so that the identity of a job, and with it the
-    folder of its results, is the one that earlier releases gave it.
+    folder of its results, is the one that earlier releases gave it. Without ``compare``, configs that differ
+    only in this field are equal.
     """
-    return field(default=default, metadata={_ADDED: default})
+    return field(default=default, compare=compare, metadata={_ADDED: default})
 
 
 def added_mapping() -> Any:

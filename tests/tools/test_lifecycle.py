@@ -34,8 +34,8 @@ def test_a_new_family_is_a_case(monkeypatch):
 
 
 def test_a_new_multimodal_model_needs_its_encoders(monkeypatch):
-    monkeypatch.setitem(TEXT_TYPES, "gemma3", "gemma3_text")
-    with pytest.raises(LookupError, match=r"no small model of gemma3: .*lifecycle_cases\.py"):
+    monkeypatch.setitem(TEXT_TYPES, "llava", "llama")
+    with pytest.raises(LookupError, match=r"no small model of llava: .*lifecycle_cases\.py"):
         lifecycle_cases.list_cases()
 
 

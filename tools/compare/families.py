@@ -54,6 +54,15 @@ _SIZES = {
 _KINDS = ["sliding_attention", "sliding_attention", "full_attention"]
 _WINDOW = {"sliding_window": 8, "layer_types": _KINDS}
 _EXPERTS = {"num_experts_per_tok": 2}
+_ROUTED = {**_EXPERTS, "n_routed_experts": 8, "moe_intermediate_size": 16}
+_LATENT = {
+    "num_key_value_heads": 4,
+    "kv_lora_rank": 12,
+    "q_lora_rank": 10,
+    "qk_rope_head_dim": 4,
+    "qk_nope_head_dim": 6,
+    "v_head_dim": 8,
+}
 _DELTA_NET = {
     "head_dim": 16,
     "layer_types": ["linear_attention", "full_attention", "linear_attention"],
@@ -108,17 +117,10 @@ FAMILIES: Mapping[str, tuple[str, Mapping[str, Any]]] = {
     "deepseek_v3": (
         "DeepseekV3",
         {
-            **_EXPERTS,
-            "num_key_value_heads": 4,
-            "kv_lora_rank": 12,
-            "q_lora_rank": 10,
-            "qk_rope_head_dim": 4,
-            "qk_nope_head_dim": 6,
-            "v_head_dim": 8,
-            "n_routed_experts": 8,
+            **_ROUTED,
+            **_LATENT,
             "n_group": 4,
             "topk_group": 2,
-            "moe_intermediate_size": 16,
             "first_k_dense_replace": 1,
             "scoring_func": "sigmoid",
         },
@@ -160,6 +162,10 @@ FAMILIES: Mapping[str, tuple[str, Mapping[str, Any]]] = {
             "shared_expert_intermediate_size": 24,
         },
     ),
+    "glm4_moe": ("Glm4Moe", {**_ROUTED, "head_dim": 16, "attention_bias": True, "use_qk_norm": True}),
+    "glm4_moe_lite": ("Glm4MoeLite", {**_ROUTED, **_LATENT}),
+    "minimax_m2": ("MiniMaxM2", {**_EXPERTS, "num_local_experts": 4, "head_dim": 16, "rotary_dim": 8}),
+    "seed_oss": ("SeedOss", {"head_dim": 16}),
     "mamba2": (
         "Mamba2",
         {"num_heads": 8, "head_dim": 8, "state_size": 16, "n_groups": 1, "intermediate_size": 64},
@@ -173,7 +179,10 @@ LOST_IN_GGUF: Mapping[str, Mapping[str, Any]] = {
     "smollm3": {"no_rope_layers": (1,)},  # llama.cpp b11434 always takes every fourth block
 }
 """Options that llama.cpp lacks, and that are therefore missing from its files."""
-WITHOUT_GGUF = ("gemma4_text", "gemma4_text-experts", "gemma4_unified_text", "gpt2", "gpt_neox")
+WITHOUT_GGUF = (
+    *("gemma4_text", "gemma4_text-experts", "gemma4_unified_text", "gpt2", "gpt_neox"),
+    *("glm4_moe", "glm4_moe_lite", "minimax_m2", "seed_oss"),
+)
 """Families whose GGUF files are not read."""
 
 

@@ -6,8 +6,8 @@ transformers if it has none there. Sizes are multiples of 32, so that every quan
 
 import json
 import random
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +33,14 @@ _THREE = {"num_hidden_layers": 3}
 _GEMMA = {**_HEADS, "query_pre_attn_scalar": 16}
 _GEMMA4 = {**_HEADS, "global_head_dim": 32}
 _QWEN3_5 = {**_THREE, "head_dim": 32}
+_LATENT = {
+    **_EXPERTS,
+    "kv_lora_rank": 32,
+    "q_lora_rank": 32,
+    "qk_rope_head_dim": 8,
+    "qk_nope_head_dim": 32,
+    "v_head_dim": 16,
+}
 _CHANGES: Mapping[str, Mapping[str, Any]] = {
     "mistral": {"sliding_window": None},
     "ministral3": _HEADS,
@@ -44,14 +52,10 @@ _CHANGES: Mapping[str, Mapping[str, Any]] = {
     "gemma2": _GEMMA,
     "gemma3_text": _GEMMA,
     "gpt_oss": _HEADS,
-    "deepseek_v3": {
-        **_EXPERTS,
-        "kv_lora_rank": 32,
-        "q_lora_rank": 32,
-        "qk_rope_head_dim": 8,
-        "qk_nope_head_dim": 32,
-        "v_head_dim": 16,
-    },
+    "deepseek_v3": _LATENT,
+    "glm4_moe": _EXPERTS,
+    "glm4_moe_lite": _LATENT,
+    "seed_oss": {"head_dim": 32},
     "gemma4_text": {**_GEMMA4, "hidden_size_per_layer_input": 32},
     "gemma4_text-experts": {**_GEMMA4, **_THREE, **_EXPERTS},
     "gemma4_unified_text": {**_GEMMA4, **_THREE},
@@ -72,6 +76,9 @@ _WRAPPERS: Mapping[str, tuple[str, Mapping[str, Any]]] = {
     "mistral3": ("ministral3", {"vision_config": _ENCODER}),
     "qwen3_5": ("qwen3_5_text", {"vision_config": {**_QWEN_ENCODER, "out_hidden_size": 64}}),
     "qwen3_5_moe": ("qwen3_5_moe_text", {"vision_config": {**_QWEN_ENCODER, "out_hidden_size": 64}}),
+    "qwen2_5_vl": ("qwen2", {"vision_config": {**_QWEN_ENCODER, "out_hidden_size": 64}}),
+    "qwen3_vl": ("qwen3", {"vision_config": {**_QWEN_ENCODER, "out_hidden_size": 64}}),
+    "gemma3": ("gemma3_text", {"vision_config": {**_ENCODER, "image_size": 32, "patch_size": 2}}),
     "gemma4": (
         "gemma4_text",
         {
@@ -93,6 +100,8 @@ _WRAPPERS: Mapping[str, tuple[str, Mapping[str, Any]]] = {
     ),
 }
 """``model_type`` of a multimodal model -> the case of its decoder, and the options of its encoders."""
+_SECTIONS: Mapping[str, Sequence[int]] = {"qwen2_5_vl": [4, 2, 2], "qwen3_vl": [8, 4, 4]}
+"""Multimodal models whose decoder has a class of its own -> the sections of its RoPE."""
 
 _BOS, _START, _END = "<bos>", "<|im_start|>", "<|im_end|>"
 _TEMPLATE = (
@@ -137,9 +146,10 @@ def list_cases() -> dict[str, Case]:
     cases = {name: _decoder_case(name) for name in (*FAMILIES, *_VARIANTS)}
     for name, (decoder, encoders) in _WRAPPERS.items():
         text = cases[decoder]
-        cases[name] = Case(
-            name=name, model_type=text.model_type, options=text.options, wrapper=name, encoders=encoders
-        )
+        if name in _SECTIONS:
+            rope = {"rope_type": "default", "mrope_section": _SECTIONS[name]}
+            text = replace(text, model_type=f"{name}_text", options={**text.options, "rope_parameters": rope})
+        cases[name] = replace(text, name=name, wrapper=name, encoders=encoders)
     return dict(sorted(cases.items()))
 
 

@@ -42,7 +42,7 @@ def make(case: Mapping[str, Any], dtype: str, end_id: int, folder: str) -> None:
         config = transformers.AutoConfig.for_model(
             case["wrapper"],
             text_config=config,
-            tie_word_embeddings=config.tie_word_embeddings,
+            tie_word_embeddings=getattr(config, "tie_word_embeddings", False),
             **case["encoders"],
         )
         auto_class = transformers.AutoModelForImageTextToText
@@ -101,6 +101,9 @@ def describe(folder: str, text: str) -> dict[str, Any]:
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     messages = [{"role": "user", "content": text}]
     return {
+        "family": {"qwen2_5_vl_text": "qwen2", "qwen3_vl_text": "qwen3"}.get(
+            config.model_type, config.model_type
+        ),
         "context length": getattr(config, "max_position_embeddings", None),
         "end token": [config.eos_token_id, tokenizer.eos_token_id],
         "ids of a text": tokenizer(text, add_special_tokens=False)["input_ids"],

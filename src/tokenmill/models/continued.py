@@ -27,6 +27,7 @@ __all__ = [
     "is_model_pin",
     "model_pins",
     "refuse_state_of_weights",
+    "without_origin",
 ]
 
 REQUIRED_SIZES = frozenset(
@@ -37,6 +38,8 @@ _DEFAULT_PRESET = "micro"
 _PRESET_PIN = "model"
 """Stands among the explicit defaults for a default preset that the user named."""
 _MAX_SHOWN = 4
+_ORIGIN_KEYS = ("model_type", "experts.published_losses")
+"""Dotted keys that record where a model came from, and change nothing that it computes."""
 
 
 def model_pins(model: TransformerConfig | None, written: Mapping[str, Any]) -> set[str]:
@@ -150,7 +153,23 @@ def _list_changes(start: TransformerConfig, model: TransformerConfig) -> list[st
         f"{key} {plain(old)} -> {plain(new)}"
         for key, (old, new) in find_differences(start, model).items()
         if old != new  # 1 and 1.0 are stored differently, but give the same model
+        and not key.startswith(_ORIGIN_KEYS)
     ]
+
+
+def without_origin(sizes: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Return the plain values of a model without those that only record where it came from.
+
+    The imports of earlier releases lack them, and are the same models.
+
+    >>> without_origin({"model_type": "mixtral", "experts": {"num_active": 2, "published_losses": {}}})
+    {'experts': {'num_active': 2}}
+    """
+    return {
+        key: without_origin(value, f"{prefix}{key}.") if isinstance(value, Mapping) else value
+        for key, value in sizes.items()
+        if f"{prefix}{key}" not in _ORIGIN_KEYS
+    }
 
 
 def check_tensors(

@@ -1,5 +1,6 @@
 """Configs of optional layers: experts and latent attention. Imports no torch."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
@@ -50,6 +51,9 @@ class ExpertsConfig:
     None: no limit."""
     has_shared_gate: bool = added(False)
     """The shared expert's output is multiplied by the sigmoid of a score of its own, as in Qwen3.5."""
+    published_losses: Mapping[str, float] | None = added(None, compare=False)
+    """Weights of the router's losses in the config.json that the model came from, by their keys there. They
+    have no effect: a training names them in a warning, and an export states them again."""
 
     def __post_init__(self) -> None:
         check_range(self, "num_experts", "num_active", "intermediate_size", at_least=1)

@@ -175,6 +175,9 @@ class TransformerConfig:
     init: Literal["gpt2", "zero_outputs"] = added("gpt2")
     """Initial weights. gpt2: all small. zero_outputs: embeddings of unit variance, matrices by their fan-in,
     and zeros for the output layer and for all that writes to the residual stream; needs untied embeddings."""
+    model_type: str = added("", compare=False)
+    """The family in transformers that the model came from; an import sets it. Exports and adapters take its
+    names while it can express the other options. It changes no computation, so comparisons ignore it."""
 
     def __post_init__(self) -> None:
         for name, kind in _NESTED.items():

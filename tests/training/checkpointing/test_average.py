@@ -43,6 +43,11 @@ def test_the_last_ones_are_weighted_by_step(tmp_path):
     assert result.state.extra["average_of"] == [{"step": 20, "share": 0.75}, {"step": 30, "share": 0.25}]
 
 
+def test_a_checkpoint_without_its_model_type_is_of_the_same_model(tmp_path):
+    files = [*saved(tmp_path, 1, 1.0), *saved(tmp_path, 2, 3.0, model=replace(MODEL, model_type="phi3"))]
+    assert averaged(tmp_path / "a", files).state.model["model_type"] == "phi3"
+
+
 def test_master_weights_are_averaged_and_not_rounded(tmp_path):
     files = [*saved(tmp_path, 1, 256.9), *saved(tmp_path, 2, 256.9), *saved(tmp_path, 3, 258.9)]
     assert float(averaged(tmp_path / "a", files).read("model.w")[0, 0]) == pytest.approx(772.7 / 3)

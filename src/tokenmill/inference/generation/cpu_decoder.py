@@ -45,7 +45,7 @@ def cpu_decoder(model: Transformer, memory: PageMemory, num_positions: int) -> "
     changed = [
         field.name
         for field in fields(config)
-        if field.default is not MISSING and getattr(config, field.name) != field.default
+        if field.compare and field.default is not MISSING and getattr(config, field.name) != field.default
     ]
     is_whole = model.layout.tp.size == model.layout.pp.size == 1
     if (

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.errors import FormatError
+from tokenmill.models.huggingface import tensor_names
 from tokenmill.models.huggingface.dequantise import DequantisedWeights
 from tokenmill.models.huggingface.families import read_config, tensor_table, write_config
 from tokenmill.models.huggingface.family_table import FAMILIES
@@ -28,6 +29,7 @@ from tokenmill.models.huggingface.variants import (
     TextModelWeights,
     UnstackedExperts,
     as_transformers,
+    has_encoders,
     has_text_part,
     is_state_spaces,
 )
@@ -83,7 +85,7 @@ class HfModel:
         content = read_hf_config(where)
         weights: WeightSource
         self._left_out: list[str] = []
-        self.is_multimodal = has_text_part(content) and "text_config" in content
+        self.is_multimodal = has_encoders(content)
         if is_state_spaces(content):
             content = as_transformers(content, where=where)
             weights = StateSpacesWeights(WeightFiles(folder_url))
@@ -96,7 +98,7 @@ class HfModel:
         self._is_quantized = bool(content.get("quantization_config"))
         if options := content.get("quantization_config"):
             weights = DequantisedWeights(weights, options, where=folder_url)
-        family = FAMILIES[content["model_type"]]
+        self._family = family = FAMILIES[content["model_type"]]
         if self.config.experts and family.experts and family.experts.experts:
             weights = UnstackedExperts(weights, num_experts=self.config.experts.num_experts, where=folder_url)
         self._weights = weights = BaseModelWeights(weights, embedding=f"{next(iter(family.ends))}.weight")
@@ -118,7 +120,7 @@ class HfModel:
         Raises:
             FormatError: tensors are missing or unexpected, or have the wrong shape.
         """
-        table, shapes = tensor_table(self.config), shapes_of(self.config)
+        table, shapes = tensor_names.tensor_table(self.config, self._family), shapes_of(self.config)
         if self.has_score:
             self._check_score()
             table.pop(self._head, None)

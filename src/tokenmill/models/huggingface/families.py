@@ -83,8 +83,9 @@ def read_config(theirs: Mapping[str, Any], *, where: str) -> tuple[TransformerCo
     with reading_values(where):
         check_types(theirs, family, where)
         if name == "mamba2":
-            return _read_mamba(theirs, where), int(theirs.get("max_position_embeddings", _MAMBA_SEQ_LEN))
-        return _read_attention(theirs, family, where), int(theirs["max_position_embeddings"])
+            theirs = {"max_position_embeddings": _MAMBA_SEQ_LEN, **theirs}
+        config = _read_mamba(theirs, where) if name == "mamba2" else _read_attention(theirs, family, where)
+        return replace(config, model_type=str(name)), int(theirs["max_position_embeddings"])
 
 
 def _with_llama_keys(theirs: Mapping[str, Any], family: Family) -> dict[str, Any]:
@@ -108,6 +109,8 @@ def _read_attention(hf_config: Mapping[str, Any], family: Family, where: str) ->
     options = {name: hf_config[key] for key, names in SIZES.items() for name in names}
     for key, names in family.keys.items():
         options |= dict.fromkeys(names, hf_config[key]) if key in hf_config else {}
+    if family.qk_norm_switch and hf_config.get(family.qk_norm_switch):
+        options["qk_norm"] = "head"
     if options.get("learned_positions") == 0:
         raise FormatError("a position embedding without rows", where=where, expected="1 or more", got="0")
     return TransformerConfig(
@@ -174,7 +177,10 @@ def write_config(config: TransformerConfig, *, seq_len: int, dtype: str) -> dict
             got=f"{config.mamba.num_heads} times {config.mamba.head_dim}",
             fix="train it with other values of mamba.num_heads or mamba.head_dim",
         )
-    return _write(config, family_of(config), seq_len=seq_len, dtype=dtype)
+    content = _write(config, family_of(config), seq_len=seq_len, dtype=dtype)
+    if content.get("attention_multiplier") == 0:  # our 0 means the usual scale; Granite would multiply by it
+        content["attention_multiplier"] = config.head_dim**-0.5
+    return content
 
 
 def _write(config: TransformerConfig, name: str, *, seq_len: int, dtype: str) -> dict[str, Any]:
@@ -188,6 +194,7 @@ def _write(config: TransformerConfig, name: str, *, seq_len: int, dtype: str) ->
         "hidden_size": config.hidden_size,
         "num_hidden_layers": config.num_layers,
         **FAMILIES[name].neutral,
+        **FAMILIES[name].written,
         "max_position_embeddings": seq_len,
         "tie_word_embeddings": config.tied_embeddings,
         "pad_token_id": None,  # a family's default may be outside the vocabulary
@@ -200,6 +207,10 @@ def _write_attention(config: TransformerConfig, family: Family) -> dict[str, Any
     keys, rope_dim = {**SIZES, **family.keys}, config.rope_dim or config.head_dim
     rope = write_rope(config)
     values = {key: getattr(config, names[0]) for key, names in keys.items()}
+    if family.qk_norm_switch:
+        values[family.qk_norm_switch] = config.qk_norm == "head"
+    if family.rope_dim_key:
+        values[family.rope_dim_key] = rope_dim
     return {
         **{key: None if key in _NULL_IS_OFF and not value else value for key, value in values.items()},
         **(write_window_rope(config, rope) if family.has_window_theta else rope),
@@ -232,15 +243,21 @@ def _write_mamba(config: TransformerConfig) -> dict[str, Any]:
     }
 
 
-@functools.lru_cache(maxsize=64)
 def family_of(config: TransformerConfig) -> str:
-    """First family whose ``config.json`` preserves all options of a model in a round trip.
+    """Return a family whose ``config.json`` preserves all options of a model in a round trip.
+
+    It is the one that the model came from, if that can express them; else the first of the table.
 
     Raises:
         FormatError: no family has these options together.
     """
+    return _find_family(config, config.model_type)  # equal configs may differ in it, so the cache needs it
+
+
+@functools.lru_cache(maxsize=64)
+def _find_family(config: TransformerConfig, preferred: str) -> str:
     wanted = without_training(config)
-    for name in FAMILIES:
+    for name in sorted(FAMILIES, key=lambda name: name != preferred):
         if (name == "mamba2") != (config.mamba is not None):
             continue
         try:
@@ -249,7 +266,8 @@ def family_of(config: TransformerConfig) -> str:
             continue
         if without_training(restored) == wanted:
             return name
-    defaults = {field.name: field.default for field in fields(config) if field.default is not MISSING}
+    options = [field for field in fields(config) if field.compare]
+    defaults = {field.name: field.default for field in options if field.default is not MISSING}
     differing = [name for name, value in defaults.items() if getattr(config, name) != value]
     raise FormatError(
         "no family of models has these options together",
@@ -263,10 +281,10 @@ def family_of(config: TransformerConfig) -> str:
 
 def without_training(config: TransformerConfig) -> TransformerConfig:
     """Normalise a config for comparison: reset training-only options and unused sizes."""
-    config = replace(config, mup_base_hidden_size=0, mup_base_head_dim=0, init="gpt2")
+    config = replace(config, mup_base_hidden_size=0, mup_base_head_dim=0, init="gpt2", model_type="")
     if config.experts is not None:
         experts = replace(config.experts, balance_loss=0.0, z_loss=0.0)
-        if config.latent is not None:  # only this family stores the router bias
+        if config.latent is not None or experts.score == "sigmoid":  # only such families store the bias
             experts = replace(experts, bias_rate=0.0)
         has_dense = config.num_dense_layers or config.experts_beside_mlp
         width = config.intermediate_size if has_dense else experts.intermediate_size

@@ -81,6 +81,8 @@ class ExpertNames:
     """Config key: width of the shared expert, in multiples of a routed one."""
     dense_count: str = ""
     """Config key: number of leading dense blocks; empty: ``mlp_only_layers`` lists them."""
+    kinds_key: str = ""
+    """Config key that calls each block dense or sparse, and overrides ``dense_count``."""
     choice_bias: str = ""
     """Tensor added to the scores for the choice of experts."""
     options: Mapping[str, Any] = field(default_factory=lambda: MappingProxyType({}))
@@ -144,6 +146,10 @@ class Family:
     """Values of missing config keys."""
     neutral: Mapping[str, Any] = field(default_factory=lambda: MappingProxyType({"hidden_act": "silu"}))
     """Config key -> its only supported value."""
+    written: Mapping[str, Any] = field(default_factory=lambda: MappingProxyType({}))
+    """Config keys that every export states, whatever an import found."""
+    qk_norm_switch: str = ""
+    """Config key that turns on the norms of each query head and key head."""
     window: Literal["none", "all", "by_layer"] = "none"
     """Blocks with a sliding window: none, all, or those that ``layer_types`` names."""
     has_window_switch: bool = False
@@ -156,6 +162,8 @@ class Family:
     """Blocks with 0 in ``no_rope_layers`` have no RoPE."""
     rotates_part: bool = False
     """RoPE covers only ``partial_rotary_factor`` of a head."""
+    rope_dim_key: str = ""
+    """Config key with the number of those dims, for files without that factor."""
     rotates_neighbours: bool = False
     """Interleaved RoPE: dim 2i pairs with 2i + 1, instead of i with i + rope_dim / 2."""
     has_window_theta: bool = False

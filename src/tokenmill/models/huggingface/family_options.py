@@ -10,6 +10,7 @@ from typing import Any
 
 from tokenmill.errors import FormatError
 from tokenmill.models.huggingface.family import Family
+from tokenmill.models.huggingface.router_losses import read_router_losses
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
 from tokenmill.models.transformer_config import TransformerConfig
 
@@ -237,7 +238,10 @@ def write_mixer(config: TransformerConfig, family: Family) -> dict[str, Any]:
 def _read_rope_dim(
     hf_config: Mapping[str, Any], rope: Mapping[str, Any], family: Family, where: str
 ) -> dict[str, Any]:
-    fraction = float(rope.get("partial_rotary_factor") or hf_config.get("partial_rotary_factor") or 1.0)
+    stated = rope.get("partial_rotary_factor") or hf_config.get("partial_rotary_factor")
+    if not stated and family.rope_dim_key in hf_config:
+        stated = hf_config[family.rope_dim_key] / hf_config["head_dim"]
+    fraction = float(stated or 1.0)
     if fraction == 1 or family.has_layer_sizes:  # see ``layer_sizes``
         return {}
     if not family.rotates_part:
@@ -416,18 +420,21 @@ def read_experts(theirs: Mapping[str, Any], family: Family, where: str) -> dict[
         values[field] = theirs[known[0]]
     if names.shared_count:
         values["shared_intermediate_size"] = int(theirs[names.shared_count]) * values["intermediate_size"]
-    dense = (
-        list(range(int(theirs[names.dense_count]))) if names.dense_count else theirs.get("mlp_only_layers")
-    )
-    dense = list(dense or ())
+    key, dense = "mlp_only_layers", list(theirs.get("mlp_only_layers") or ())
+    if names.kinds_key and names.kinds_key in theirs:
+        key = names.kinds_key
+        dense = [layer for layer, kind in enumerate(theirs[key]) if kind != "sparse"]
+    elif names.dense_count:
+        dense = list(range(int(theirs[names.dense_count])))
     if dense != list(range(len(dense))):
         raise FormatError(
             "dense blocks after MoE blocks are not supported",
-            where=f"{where}, mlp_only_layers",
+            where=f"{where}, {key}",
             expected="the first blocks",
             got=str(dense),
         )
-    return {"experts": ExpertsConfig(**values, **names.options), "num_dense_layers": len(dense)}
+    experts = ExpertsConfig(**values, **names.options, published_losses=read_router_losses(theirs))
+    return {"experts": experts, "num_dense_layers": len(dense)}
 
 
 def write_experts(config: TransformerConfig, family: Family) -> dict[str, Any]:
@@ -436,6 +443,10 @@ def write_experts(config: TransformerConfig, family: Family) -> dict[str, Any]:
         return {}
     names, experts = family.experts, config.experts
     hf_config = {keys[0]: vars(experts)[field] for field, keys in names.keys.items()}
+    hf_config |= read_router_losses(experts.published_losses or {}) or {}
+    if names.kinds_key:
+        layers = range(config.num_layers)
+        hf_config[names.kinds_key] = ["sparse" if config.has_experts(layer) else "dense" for layer in layers]
     if names.shared_count:
         hf_config[names.shared_count] = experts.shared_intermediate_size // experts.intermediate_size
     if names.dense_count:

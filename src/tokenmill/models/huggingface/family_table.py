@@ -6,6 +6,7 @@ configuration_*.py and modeling_*.py of transformers 5.
 """
 
 from collections.abc import Mapping
+from dataclasses import replace
 from types import MappingProxyType
 
 from tokenmill.models.huggingface.family import (
@@ -20,6 +21,7 @@ from tokenmill.models.huggingface.family import (
     ExpertNames,
     Family,
 )
+from tokenmill.models.huggingface.family_deepseek import DEEPSEEK_V3, GLM4_MOE, GLM4_MOE_LITE
 from tokenmill.models.huggingface.family_gemma4 import GEMMA4, GEMMA4_UNIFIED
 from tokenmill.models.huggingface.family_qwen3_5 import QWEN3_5, QWEN3_5_MOE
 
@@ -39,16 +41,6 @@ _GEMMA_KEYS = {
     "final_logit_softcapping": ("logit_soft_cap",),
 }
 _GEMMA_NEUTRAL = {"hidden_activation": "gelu_pytorch_tanh", "use_bidirectional_attention": False}
-_LATENT = {
-    "self_attn.q_proj": ("attention.query",),
-    "self_attn.q_a_proj": ("attention.query_down",),
-    "self_attn.q_a_layernorm": ("attention.query_down_norm",),
-    "self_attn.q_b_proj": ("attention.query_up",),
-    "self_attn.kv_a_proj_with_mqa": ("attention.latent",),
-    "self_attn.kv_a_layernorm": ("attention.latent_norm",),
-    "self_attn.kv_b_proj": ("attention.key_value",),
-    "self_attn.o_proj": ("attention.output",),
-}
 _QKV = ("attention.query", "attention.key", "attention.value")
 _GPT = {"norm_kind": "layer", "gated_mlp": False, "mlp_bias": True}
 _PLAIN_HEADS = {"num_key_value_heads": "", "head_dim": ""}
@@ -60,6 +52,19 @@ _OLMO = {
     "post_attention_layernorm": ("attention_end_norm",),
     "post_feedforward_layernorm": ("mlp_end_norm",),
 }
+_MIXTRAL_EXPERTS = ExpertNames(
+    keys={
+        "num_experts": ("num_local_experts",),
+        "num_active": ("num_experts_per_tok",),
+        "intermediate_size": ("intermediate_size",),
+    },
+    router="block_sparse_moe.gate",
+    experts={
+        "block_sparse_moe.experts.{}.w1": "mlp.gate",
+        "block_sparse_moe.experts.{}.w3": "mlp.up",
+        "block_sparse_moe.experts.{}.w2": "mlp.down",
+    },
+)
 
 FAMILIES: Mapping[str, Family] = MappingProxyType(
     {
@@ -74,19 +79,7 @@ FAMILIES: Mapping[str, Family] = MappingProxyType(
         "mixtral": Family(
             architecture="MixtralForCausalLM",
             window="all",
-            experts=ExpertNames(
-                keys={
-                    "num_experts": ("num_local_experts",),
-                    "num_active": ("num_experts_per_tok",),
-                    "intermediate_size": ("intermediate_size",),
-                },
-                router="block_sparse_moe.gate",
-                experts={
-                    "block_sparse_moe.experts.{}.w1": "mlp.gate",
-                    "block_sparse_moe.experts.{}.w3": "mlp.up",
-                    "block_sparse_moe.experts.{}.w2": "mlp.down",
-                },
-            ),
+            experts=_MIXTRAL_EXPERTS,
         ),
         "mamba2": Family(  # tensor names of a block: see tensor_names.py
             architecture="Mamba2ForCausalLM",
@@ -210,6 +203,15 @@ FAMILIES: Mapping[str, Family] = MappingProxyType(
                 "sliding_window_pattern": 6,
                 "rope_theta": 1_000_000.0,
                 "rope_local_base_freq": 10_000.0,
+                # The published files of 4B to 27B leave out what equals these defaults of transformers.
+                "vocab_size": 262_208,
+                "num_attention_heads": 8,
+                "num_key_value_heads": 4,
+                "head_dim": 256,
+                "query_pre_attn_scalar": 256,
+                "rms_norm_eps": 1e-6,
+                "sliding_window": 4096,
+                "max_position_embeddings": 131_072,
             },
             neutral=_GEMMA_NEUTRAL,
             window="by_layer",
@@ -248,46 +250,7 @@ FAMILIES: Mapping[str, Family] = MappingProxyType(
                 options={"has_biases": True},
             ),
         ),
-        "deepseek_v3": Family(
-            architecture="DeepseekV3ForCausalLM",
-            modules={**NORM_MODULES, **_LATENT, **MLP_MODULES},
-            defaults={
-                "n_group": 8,
-                "topk_group": 4,
-                "norm_topk_prob": True,
-                "routed_scaling_factor": 2.5,
-                "first_k_dense_replace": 3,
-                "n_shared_experts": 1,
-            },
-            neutral={
-                "hidden_act": "silu",
-                "attention_bias": False,
-                "rope_interleave": True,
-                "scoring_func": "sigmoid",
-                "topk_method": "noaux_tc",
-                "moe_layer_freq": 1,
-            },
-            rotates_neighbours=True,
-            has_latent=True,
-            experts=ExpertNames(
-                keys={
-                    "num_experts": ("n_routed_experts",),
-                    "num_active": ("num_experts_per_tok",),
-                    "intermediate_size": ("moe_intermediate_size",),
-                    "normalise_gates": ("norm_topk_prob",),
-                    "gate_scale": ("routed_scaling_factor",),
-                    "num_groups": ("n_group",),
-                    "num_active_groups": ("topk_group",),
-                },
-                router="mlp.gate",
-                experts=EXPERT_MODULES,
-                shared="mlp.shared_experts",
-                shared_count="n_shared_experts",
-                dense_count="first_k_dense_replace",
-                choice_bias="mlp.gate.e_score_correction_bias",
-                options={"score": "sigmoid"},
-            ),
-        ),
+        "deepseek_v3": DEEPSEEK_V3,
         "ministral3": Family(
             architecture="Ministral3ForCausalLM", window="all", scalings=("yarn",), has_query_growth=True
         ),
@@ -367,6 +330,38 @@ FAMILIES: Mapping[str, Family] = MappingProxyType(
         "qwen3_5_moe_text": QWEN3_5_MOE,
         "gemma4_text": GEMMA4,
         "gemma4_unified_text": GEMMA4_UNIFIED,
+        "glm4_moe": GLM4_MOE,
+        "glm4_moe_lite": GLM4_MOE_LITE,
+        "minimax_m2": Family(
+            architecture="MiniMaxM2ForCausalLM",
+            modules=_QWEN3,
+            options={"qk_norm": "all"},
+            defaults={"head_dim": 128, "rms_norm_eps": 1e-6, "rope_theta": 5_000_000.0},
+            neutral={
+                "hidden_act": "silu",
+                "scoring_func": "sigmoid",
+                "use_routing_bias": True,
+                "use_qk_norm": True,
+                "qk_norm_type": "per_layer",
+                "shared_intermediate_size": 0,
+            },
+            rotates_part=True,
+            rope_dim_key="rotary_dim",
+            experts=replace(
+                _MIXTRAL_EXPERTS,
+                choice_bias="block_sparse_moe.e_score_correction_bias",
+                options={"score": "sigmoid"},
+            ),
+        ),
+        "seed_oss": Family(
+            architecture="SeedOssForCausalLM",
+            keys={
+                "attention_bias": ("qkv_bias",),
+                "attention_out_bias": ("output_bias",),
+                "mlp_bias": ("mlp_bias",),
+            },
+            defaults={"attention_bias": True, "head_dim": 128, "rms_norm_eps": 1e-6},
+        ),
     }
 )
-"""Families by ``model_type``."""
+"""Families by ``model_type``. New ones come last, since a model without one takes the first that fits."""

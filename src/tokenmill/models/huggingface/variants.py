@@ -3,8 +3,11 @@
 state-spaces/mamba2-…: ``config.json`` has no ``model_type`` and omits defaults, and one tensor has another
 name. Source: mamba_ssm/models/config_mamba.py and modules/mamba2.py of state-spaces/mamba.
 
-Mistral 3, Qwen3.5, Gemma 4: the folder holds encoders beside the decoder, and perhaps blocks for multi-token
-prediction (MTP). Qwen3.5 also stacks the matrices of all experts of a block in two tensors.
+Mistral 3, Qwen3.5, Gemma 3 and 4: the folder holds encoders beside the decoder, and perhaps blocks for
+multi-token prediction (MTP). Qwen3.5 also stacks the matrices of all experts of a block in two tensors.
+
+Qwen2.5-VL, Qwen3-VL: likewise. On text their decoders are Qwen2 and Qwen3, since the sections of their RoPE
+for time, height and width then have the same position. Older files of Qwen2.5-VL have no ``text_config``.
 
 openai-community/gpt2: the tensors are those of the base model, without its prefix.
 """
@@ -40,8 +43,16 @@ TEXT_TYPES = {
     "qwen3_5_moe": "qwen3_5_moe_text",
     "gemma4": "gemma4_text",
     "gemma4_unified": "gemma4_unified_text",
+    "gemma3": "gemma3_text",
+    "qwen2_5_vl": "qwen2",
+    "qwen3_vl": "qwen3",
 }
 """``model_type`` of a multimodal model -> that of its decoder, unless ``text_config`` names one."""
+_VL_DEFAULTS: Mapping[str, Mapping[str, Any]] = {
+    "qwen2_5_vl": {"rope_theta": 1_000_000.0, "max_window_layers": 80},
+    "qwen3_vl": {"rope_theta": 500_000.0, "head_dim": 128},
+}
+"""Qwen's multimodal models -> the defaults in which they differ from the family of their decoder."""
 _LEFT_OUT = {
     "the vision encoder": re.compile(
         r"(model\.)?(vision_tower|multi_modal_projector|visual|embed_vision|vision_embedder)\."
@@ -128,13 +139,35 @@ class BaseModelWeights:
 def has_text_part(content: Mapping[str, Any]) -> bool:
     """Whether a ``config.json`` is that of a multimodal model, or of a decoder that may keep its names."""
     name = content.get("model_type")
-    if name in TEXT_TYPES:
-        return isinstance(content.get("text_config"), Mapping)
-    return name in TEXT_TYPES.values() and str(name).endswith("_text")
+    return has_encoders(content) or (name in TEXT_TYPES.values() and str(name).endswith("_text"))
+
+
+def has_encoders(content: Mapping[str, Any]) -> bool:
+    """Whether a ``config.json`` is that of a multimodal model whose decoder is known."""
+    name = content.get("model_type")
+    return name == "qwen2_5_vl" or (name in TEXT_TYPES and isinstance(content.get("text_config"), Mapping))
 
 
 def _text_part(content: Mapping[str, Any]) -> dict[str, Any]:
-    return {"model_type": TEXT_TYPES.get(content["model_type"]), **(content.get("text_config") or content)}
+    name = content["model_type"]
+    text = {"model_type": TEXT_TYPES.get(name), **(content.get("text_config") or content)}
+    if name == "gemma3":  # the multimodal class ignores this key of its decoder
+        text["final_logit_softcapping"] = None
+    if name not in _VL_DEFAULTS:
+        return text
+    for key in ("rope_scaling", "rope_parameters"):
+        if isinstance(text.get(key), Mapping):
+            text[key] = _without_sections(text[key])
+    return {**_VL_DEFAULTS[name], **text, "model_type": TEXT_TYPES[name]}
+
+
+def _without_sections(rope: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of multimodal RoPE as those of the plain one."""
+    return {
+        key: "default" if value == "mrope" else value
+        for key, value in rope.items()
+        if not key.startswith("mrope_")
+    }
 
 
 def decoder_config(content: Mapping[str, Any], *, where: str) -> Mapping[str, Any]:

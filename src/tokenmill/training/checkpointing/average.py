@@ -13,6 +13,7 @@ from tokenmill.checkpoint_index import INDEX_NAME, LAYER_CODE_KEY
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.models.continued import without_origin
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.values import build, check_range, plain
@@ -122,7 +123,7 @@ def _check(sources: Sequence["Checkpoint"], weights: Sequence[float]) -> None:
 
 
 def _identity(source: "Checkpoint") -> dict[str, object]:
-    sizes = plain(build(TransformerConfig, source.state.model, source.url))
+    sizes = without_origin(plain(build(TransformerConfig, source.state.model, source.url)))
     shapes = {name: source.shape(name) for name in source.names if name.startswith("model.")}
     return {**sizes, "tokenizer": source.state.extra.get("tokenizer_sha256"), **shapes}
 

@@ -31,6 +31,7 @@ from tokenmill.differences import find_differences
 from tokenmill.errors import FormatError, IdentityError, StorageError
 from tokenmill.executors.job import Task
 from tokenmill.executors.quota.removal import Remover
+from tokenmill.models.continued import without_origin
 from tokenmill.models.layers.named import layer_code
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group, barrier, broadcast
@@ -71,7 +72,7 @@ class RunIdentity:
         added = {key: defaults[key] for key in self.model if key in defaults and key not in state.model}
         stored_model = {**state.model, **added}  # with the options of later releases
         pairs: dict[str, tuple[Any, Any]] = {
-            "model": (self.model, stored_model),
+            "model": (without_origin(self.model), without_origin(stored_model)),
             "tokenizer": (self.tokenizer_sha256, state.extra.get("tokenizer_sha256")),
         }
         if with_config:

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill.executors.job import Task
+from tokenmill.models.huggingface.router_losses import describe_unbalanced
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.devices import DTYPES
 from tokenmill.training.monitoring.heldout import announce_heldout
@@ -79,6 +80,8 @@ class StepLog:
             self._task.report.note(f"Options of the model of {self._task.job.name}", self._data.model_changes)
         if self._task.rank == 0:
             announce_heldout(self._config, self._task, self._data)
+            for warning in describe_unbalanced(self._data.model):
+                self._task.log.warning("%s", warning)
         if self._task.rank == 0 and self._config.parallel.compile and mesh.tp > 1:
             self._task.log.warning(
                 "compile ends a graph at every tensor parallel collective and turns the fused kernels off, "

@@ -10,6 +10,7 @@ from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.continued import check_tensors, describe_changes, refuse_state_of_weights
+from tokenmill.models.huggingface.router_losses import describe_unbalanced
 from tokenmill.models.layers.named import BASES
 from tokenmill.models.origins import KnownModel, model_at, naming_job, positions_warning, token_inputs
 from tokenmill.models.presets import PRESETS, preset
@@ -131,7 +132,7 @@ def check_training(
     elif start is not None:
         _check_sizes(spec.model, start, prefix, has_vocabulary=not spec.notes)
     if start is None or start.config is not None:
-        warnings += _check_custom_layers(config, spec.model)
+        warnings += _check_custom_layers(config, spec.model) + describe_unbalanced(spec.model, prefix)
         has_new_tokens = start is not None and start.has_new_tokens
         warnings += _check_rules(config, spec.model, prefix, has_new_tokens=has_new_tokens)
     if start is not None and not _extends_positions(spec.model, start):

@@ -1,0 +1,100 @@
+"""The router losses that a ``config.json`` states, and the warning for a training that goes without them.
+
+With L blocks that have experts, k active experts of E, and f and P as in ``experts.Router``:
+
+    tokenmill             balance_loss · Σ over blocks of the mean over sequences of (E / k) Σ f P
+    router_aux_loss_coef  coefficient · E Σ f P, with f and P pooled over the batch and all blocks
+    aux_loss_alpha        as tokenmill (arXiv:2412.19437, equations 17 to 20)
+
+So the second has no exact counterpart, and transformers applies it only with ``output_router_logits``, which
+published files leave off. A training therefore names these weights and does not adopt them.
+"""
+
+import math
+import re
+from collections.abc import Mapping
+from decimal import Decimal
+from typing import Any
+
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.models.transformer_config import TransformerConfig
+
+__all__: list[str] = []
+
+_LOSS_KEY = re.compile(r"(^|_)(aux|balance|balancing|z)_loss")
+_USUAL_BALANCE_LOSS = 0.01
+"""That of the presets."""
+_USUAL_BIAS_RATE = 0.001
+"""That of DeepSeek-V3 (arXiv:2412.19437, section 4.2)."""
+
+
+def read_router_losses(theirs: Mapping[str, Any]) -> dict[str, float] | None:
+    """Return the positive weights of router losses in a ``config.json``, by key; None if it has none."""
+    found = {
+        key: float(value)
+        for key, value in theirs.items()
+        if _LOSS_KEY.search(key) and type(value) in (int, float) and 0 < value < math.inf
+    }
+    return found or None
+
+
+def convert_router_loss(key: str, weight: float, model: TransformerConfig) -> tuple[str, float]:
+    """Return the option of ``ExpertsConfig`` and the value that come nearest to a published weight.
+
+    A key that is not known is taken to be a mean over the blocks.
+    """
+    assert model.experts is not None
+    num_blocks = max(1, model.num_layers - model.num_dense_layers)
+    if "z_loss" in key:
+        return "z_loss", weight / num_blocks
+    if key == "aux_loss_alpha":
+        return "balance_loss", weight
+    if key == "router_aux_loss_coef":
+        return "balance_loss", weight * model.experts.num_active / num_blocks
+    return "balance_loss", weight / num_blocks
+
+
+def describe_unbalanced(model: TransformerConfig, prefix: str = "") -> tuple[str, ...]:
+    """Return the warning for a pretraining whose experts lack balancing or a published loss, if it has one.
+
+    Args:
+        model: the model to train.
+        prefix: the dotted key of the training's config, for the fix; empty: it is not known.
+    """
+    experts = model.experts
+    if experts is None or model.num_dense_layers >= model.num_layers:
+        return ()
+    faults, fixes = [], {}
+    is_sparse = experts.num_active < experts.num_experts
+    is_unbalanced = is_sparse and not experts.balance_loss and not experts.bias_rate
+    if is_unbalanced:
+        faults.append("the experts train with neither a balance loss nor a bias, so a few may get all tokens")
+    for key, weight in (experts.published_losses or {}).items():
+        option, value = convert_router_loss(key, weight, model)
+        if not getattr(experts, option):
+            faults.append(f"the published {key} {weight:g} is not applied")
+            fixes[option] = value
+    if is_unbalanced and "balance_loss" not in fixes:
+        fixes |= _usual_balancing(experts)
+    if not faults:
+        return ()
+    return (f"{'; '.join(faults)}. To change that: {_describe_fix(fixes, prefix)} (docs/model-families.md)",)
+
+
+def _describe_fix(options: Mapping[str, float], prefix: str) -> str:
+    if prefix:
+        start = f"--set {prefix}.model_changes.experts"
+        return " ".join(f"{start}.{key}={_as_yaml(value)}" for key, value in options.items())
+    values = ", ".join(f"{key}: {_as_yaml(value)}" for key, value in options.items())
+    return f"give the training model_changes: {{experts: {{{values}}}}}"
+
+
+def _usual_balancing(experts: ExpertsConfig) -> dict[str, float]:
+    if experts.score == "sigmoid":  # only such families can export a bias
+        return {"bias_rate": _USUAL_BIAS_RATE}
+    return {"balance_loss": _USUAL_BALANCE_LOSS}
+
+
+def _as_yaml(value: float) -> str:
+    """Return a number with three significant digits and no exponent, since YAML takes 1e-05 for text."""
+    return f"{Decimal(f'{value:.3g}'):f}"

@@ -1,0 +1,216 @@
+"""Models with the options of published ones keep their logits, their family and their router losses."""
+
+import json
+from dataclasses import asdict, replace
+
+import peft
+import pytest
+import safetensors.torch
+import torch
+import transformers
+from lib.published_configs import build_config, build_model, list_published, read_published, write_published
+from lib.tasks import new_task, port
+from rounding import rounding_limit
+
+from tokenmill.alignment.adapters import LoraConfig, write_adapter
+from tokenmill.checkpoint import State
+from tokenmill.errors import FormatError
+from tokenmill.models.continued import continued_model, describe_changes
+from tokenmill.models.experts import Experts
+from tokenmill.models.huggingface.convert import HfModel, hf_files
+from tokenmill.models.huggingface.families import family_of, read_config, write_config
+from tokenmill.models.huggingface.family_table import FAMILIES
+from tokenmill.models.huggingface.router_losses import convert_router_loss, describe_unbalanced
+from tokenmill.models.huggingface.variants import TEXT_TYPES, decoder_config
+from tokenmill.models.presets import preset
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.training.checkpointing.checkpointer import RunIdentity
+from tokenmill.values import plain
+
+VOCAB_SIZE = 61
+MODEL_ROUNDING = rounding_limit(1000, size=4)
+"""Of a logit or a gradient in float32: some thirty sums of thirty terms lead to it."""
+IDS = torch.randint(1, VOCAB_SIZE, (2, 40), generator=torch.Generator().manual_seed(1))
+
+
+def find_decoder_type(name):
+    return decoder_config(read_published(name, VOCAB_SIZE), where=name)["model_type"]
+
+
+NATIVE = [name for name in list_published() if find_decoder_type(name) in FAMILIES]
+
+
+def read_sizes(name, **changes):
+    content = decoder_config(read_published(name, VOCAB_SIZE), where=name)
+    return read_config({**content, **changes}, where=name)[0]
+
+
+def load(folder):
+    found = HfModel(str(folder))
+    return Transformer.from_tensors(found.config, dict(found.tensors())).eval()
+
+
+def export(model, folder):
+    """Return the model that transformers loads from an export; no tensor may be missing or unused."""
+    folder.mkdir()
+    for name, data in hf_files(
+        model.config, model.state_dict().__getitem__, seq_len=256, dtype=torch.float32
+    ):
+        (folder / name).write_bytes(data)
+    loaded, faults = transformers.AutoModelForCausalLM.from_pretrained(
+        folder, attn_implementation="eager", output_loading_info=True
+    )
+    assert not any(faults.values())
+    return loaded
+
+
+@torch.no_grad()
+def assert_same_logits(ours, theirs):
+    wanted = theirs(input_ids=IDS, use_cache=False).logits
+    assert wanted.std() > 0.03
+    assert (ours.logits(ours(IDS)) - wanted).abs().max() < MODEL_ROUNDING
+
+
+def test_every_family_has_a_published_config():
+    covered = {name.partition("-")[0] for name in NATIVE} | set(map(find_decoder_type, NATIVE))
+    assert covered >= {*FAMILIES, *TEXT_TYPES}, "add one to tools/lib/published_configs.yaml"
+
+
+@pytest.mark.parametrize("name", NATIVE)
+def test_import_and_export_keep_the_logits_and_the_family(name, tmp_path):
+    theirs = write_published(name, tmp_path / "theirs", VOCAB_SIZE)
+    ours = load(tmp_path / "theirs")
+    assert_same_logits(ours, theirs)
+    again = export(ours, tmp_path / "ours")
+    assert again.config.model_type == ours.config.model_type == find_decoder_type(name)
+    assert_same_logits(ours, again)
+
+
+@pytest.mark.parametrize("name", [name for name in list_published() if name not in NATIVE])
+def test_transformers_runs_the_other_published_configs(name):
+    with torch.no_grad():
+        assert build_model(build_config(name, VOCAB_SIZE))(input_ids=IDS).logits.isfinite().all()
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "family"),
+    [
+        ("phi3", {"rope_theta": 1e6}, "phi3"),
+        ("phi3", {"rope_scaling": "linear", "rope_factor": 2.0}, "llama"),  # Phi-3 has no such scaling
+        ("phi3", {"model_type": ""}, "llama"),
+        ("phi3", {"model_type": "of_a_later_release"}, "llama"),
+        ("phi3-window", {"model_type": ""}, "mistral"),
+        ("granite", {"attention_scale": 0.0}, "granite"),
+        ("olmo3", {"sliding_window": 0, "full_layers": (), "window_rope_theta": 0.0}, "olmo2"),
+        ("glm4_moe_lite", {"model_type": ""}, "deepseek_v3"),
+    ],
+)
+def test_a_changed_model_keeps_its_family_while_that_fits(name, changes, family, tmp_path):
+    write_published(name, tmp_path / "theirs", VOCAB_SIZE)
+    found = HfModel(str(tmp_path / "theirs"))
+    assert family_of(found.config) == find_decoder_type(name)
+    changed = continued_model(found.config, found.seq_len, {"model_changes": changes})
+    ours = Transformer.from_tensors(changed, dict(found.tensors()))
+    again = export(ours, tmp_path / "ours")
+    assert again.config.model_type == family
+    assert_same_logits(ours, again)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["phi3", "gemma3", "qwen2_5_vl", "qwen3_vl", "glm4_moe", "glm4_moe_lite", "minimax_m2", "seed_oss"],
+)
+def test_peft_reads_an_adapter(name, tmp_path):
+    theirs = write_published(name, tmp_path / "theirs", VOCAB_SIZE)
+    found = HfModel(str(tmp_path / "theirs"))
+    weights, factors = dict(found.tensors()), {}
+    generator = torch.Generator().manual_seed(0)
+    for key, weight in weights.items():
+        if ".attention." in key and weight.ndim == 2:
+            factor_a = 0.2 * torch.randn(2, weight.shape[1], generator=generator)
+            factor_b = 0.2 * torch.randn(len(weight), 2, generator=generator)
+            layer = key.removesuffix(".weight")
+            factors |= {f"{layer}.lora_a": factor_a, f"{layer}.lora_b": factor_b}
+            weights[key] = weight + factor_b @ factor_a
+    task = new_task(tmp_path)
+    write_adapter(task, found.config, factors, LoraConfig(rank=2, alpha=2), is_multimodal=found.is_multimodal)
+    folder = next(iter(port(task, "adapter"))).parent
+    adapted = peft.PeftModel.from_pretrained(theirs, folder)
+    assert_same_logits(Transformer.from_tensors(found.config, weights), adapted)
+
+
+def test_the_prediction_block_of_glm_is_left_out(tmp_path):
+    theirs = write_published("glm4_moe", tmp_path, VOCAB_SIZE)
+    tensors = safetensors.torch.load_file(tmp_path / "model.safetensors")
+    tensors["model.layers.2.eh_proj.weight"] = torch.zeros(32, 64)
+    safetensors.torch.save_file(tensors, tmp_path / "model.safetensors")
+    assert_same_logits(load(tmp_path), theirs)
+
+
+def test_keys_that_only_some_files_have():
+    assert read_sizes("minimax_m2", partial_rotary_factor=None).rope_dim == 8
+    assert read_sizes("glm4_moe_lite", mlp_layer_types=["sparse", "sparse"]).num_dense_layers == 0
+    with pytest.raises(FormatError, match=r"dense blocks after[\s\S]*mlp_layer_types"):
+        read_sizes("glm4_moe_lite", mlp_layer_types=["sparse", "dense"])
+
+
+def test_an_import_of_an_earlier_release_is_the_same_model():
+    sizes = read_sizes("mixtral")
+    earlier = replace(sizes, model_type="", experts=replace(sizes.experts, published_losses=None))
+    assert (earlier, hash(earlier)) == (sizes, hash(sizes))
+    assert not describe_changes(earlier, sizes)
+    assert not {"model_type", "published_losses"} & {*plain(earlier), *plain(earlier.experts)}
+    identity = RunIdentity(model=plain(sizes), config={}, tokenizer_sha256="a")
+    state = State(step=1, consumed_tokens=1, model=plain(earlier), extra={"tokenizer_sha256": "a"})
+    assert not identity.differences(state, with_config=False)
+
+
+def test_a_published_loss_is_named_and_exported():
+    stored = TransformerConfig(**json.loads(json.dumps(asdict(read_sizes("mixtral")))))
+    [warning] = describe_unbalanced(continued_model(stored, 256, {}), "jobs.train.config")
+    assert "neither a balance loss nor a bias" in warning
+    assert "router_aux_loss_coef 0.02 is not applied" in warning
+    assert "--set jobs.train.config.model_changes.experts.balance_loss=0.02 " in warning
+    balanced = continued_model(stored, 256, {"model_changes": {"experts": {"balance_loss": 0.02}}})
+    assert not describe_unbalanced(balanced)
+    assert write_config(balanced, seq_len=256, dtype="float32")["router_aux_loss_coef"] == 0.02
+
+
+@pytest.mark.parametrize(
+    ("name", "keys", "fix"),
+    [
+        ("deepseek_v3", {}, "{bias_rate: 0.001}"),
+        ("deepseek_v3", {"aux_loss_alpha": 0.0001}, "{balance_loss: 0.0001}"),
+        ("mixtral", {"router_aux_loss_coef": 0}, "{balance_loss: 0.01}"),
+        ("qwen3_moe", {"router_z_loss_coef": 2e-5}, "{balance_loss: 0.001, z_loss: 0.00001}"),
+    ],
+)
+def test_the_fix_for_unbalanced_experts(name, keys, fix):
+    [warning] = describe_unbalanced(read_sizes(name, **keys))
+    assert f"model_changes: {{experts: {fix}}}" in warning
+
+
+def test_balanced_and_dense_models_get_no_warning():
+    assert not describe_unbalanced(read_sizes("llama"))
+    assert not describe_unbalanced(preset("qwen3-30b-a3b", VOCAB_SIZE))
+    sizes = read_sizes("deepseek_v3")
+    assert not describe_unbalanced(replace(sizes, experts=replace(sizes.experts, bias_rate=0.001)))
+
+
+def test_the_converted_loss_has_the_gradient_of_transformers_for_one_block_and_one_sequence(tmp_path):
+    config = build_config("mixtral", VOCAB_SIZE)
+    config.num_hidden_layers = 1
+    theirs = build_model(config)
+    theirs.save_pretrained(tmp_path)
+    (config.router_aux_loss_coef * theirs(IDS[:1], output_router_logits=True).aux_loss).backward()
+    wanted = theirs.model.layers[0].mlp.gate.weight.grad
+
+    found = HfModel(str(tmp_path))
+    option, value = convert_router_loss("router_aux_loss_coef", config.router_aux_loss_coef, found.config)
+    sizes = continued_model(found.config, 256, {"model_changes": {"experts": {option: value}}})
+    ours = Transformer.from_tensors(sizes, dict(found.tensors()))
+    [experts] = [module for module in ours.modules() if isinstance(module, Experts)]
+    experts.loss_scale.value = 1 / IDS.shape[1]
+    (0 * ours(IDS[:1]).sum()).backward()
+    assert (experts.router.weight.grad - wanted).abs().max() < MODEL_ROUNDING * wanted.abs().max()
