@@ -353,10 +353,11 @@ class ParallelModel:
 
     @torch.no_grad()
     def evaluate(self, batches: Sequence[Batch]) -> Tensor:
-        """Summed loss as in ``backward``, without gradients. All ranks must pass equally many batches."""
+        """Summed loss as in ``backward``, in evaluation mode. All ranks must pass equally many batches."""
         schedule = forward_only(self._parallel.schedule(len(batches)))
         passes = [_ChunkForward(self, chunk, batches, 1) for chunk in self.chunks]
-        self.run_schedule(schedule, passes)
+        with _evaluation_mode(self.chunks):
+            self.run_schedule(schedule, passes)
         return self._local_loss(passes)
 
     def num_evaluated(self, num_microbatches: int) -> int:
@@ -425,6 +426,20 @@ class ParallelModel:
             merge=merge_attention if use_triton(query) and is_on("attention_merge") else None,
         )
         return ring_attention(query, key, value, group, kernels, order=order, spans=spans)
+
+
+@contextlib.contextmanager
+def _evaluation_mode(chunks: Sequence[nn.Module]) -> Iterator[None]:
+    """Call ``eval``, and then give each module its mode back: a frozen one may never be in training mode."""
+    modes = {module: module.training for chunk in chunks for module in chunk.modules()}
+    try:
+        for chunk in chunks:
+            chunk.eval()
+        yield
+    finally:
+        for module, mode in modes.items():  # parents come first, and ``train`` also sets their children
+            if module.training != mode:
+                module.train(mode)
 
 
 def _within_documents(documents: Tensor, window: int, device: torch.device) -> tuple[Attend, Attend]:
