@@ -151,3 +151,10 @@ def test_their_modules_are_frozen_and_watched_for_changes(values):
     job = Job(name="train", entry="tokenmill.training.trainer.run", config=plain(config_of(**values)))
     assert "own_ideas/training.py" in UserModules().digests(job)
     assert "training.py" in [Path(path).name for path in UserModules().files([job])]
+
+
+def test_the_plan_warns_of_options_of_attention_in_a_model_without_it(tmp_path, inputs):
+    model = plain(MODEL) | {"mixer": {"kind": "own_ideas.layers.ShortConvolution"}, "sliding_window": 4}
+    result = plan(tmp_path, inputs, {"model": model})
+    assert result.exit_code == 0, result.output
+    assert "have no effect: sliding_window;" in " ".join(result.output.split())

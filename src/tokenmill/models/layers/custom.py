@@ -34,7 +34,7 @@ def instantiate(kind: Layer, config: TransformerConfig, layer: int, layout: Layo
         ConfigError: the layer does not support the layout, ``build`` fails, or a tensor is unfit.
     """
     kind.check_layout(tp=layout.tp.size, cp=layout.cp.size)
-    module = _build(kind, config, layer, layout)
+    module = build_plain(kind, config, layer, layout)
     _check_tensors(kind, module)
     for prefix, part in module.named_modules():
         if type(part).__module__.startswith("tokenmill."):  # its constructor leaves the parameters empty
@@ -54,7 +54,8 @@ def instantiate(kind: Layer, config: TransformerConfig, layer: int, layout: Layo
     return module
 
 
-def _build(kind: Layer, config: TransformerConfig, layer: int, layout: Layout) -> nn.Module:
+def build_plain(kind: Layer, config: TransformerConfig, layer: int, layout: Layout) -> nn.Module:
+    """Return the module as ``build`` makes it; raises ConfigError if that fails."""
     with blaming(kind, f"building block {layer}", ConfigError):
         module: object = kind.build(config, layer, layout)
     if not isinstance(module, nn.Module):
@@ -91,7 +92,7 @@ def build_on_cpu(
     """Build a module with the values that its constructor draws from a seed."""
     with torch.random.fork_rng(devices=[]), torch.device("cpu"):
         torch.default_generator.manual_seed(seed)
-        return _build(kind, config, layer, layout)
+        return build_plain(kind, config, layer, layout)
 
 
 @functools.lru_cache(maxsize=1)  # the parameters of a layer are drawn one after another

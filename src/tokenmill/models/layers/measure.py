@@ -14,9 +14,11 @@ import torch
 from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
+from tokenmill.custom import blaming
 from tokenmill.errors import TokenmillError
 from tokenmill.internals import require_internal
-from tokenmill.models.layers.protocol import Layer
+from tokenmill.models.layers.custom import build_plain
+from tokenmill.models.layers.protocol import Layer, Mixer, Norm
 from tokenmill.models.layers.sizes import ForwardCosts, ParameterShard
 from tokenmill.models.parameters import exact_names, fill_buffers, initialise, set_dtype
 from tokenmill.models.transformer_config import TransformerConfig
@@ -32,21 +34,48 @@ _CPU_LENGTHS = (16, 32, 48, 64)
 _log = logging.getLogger("tokenmill.models")
 
 
-def build_on_meta(kind: Layer, config: TransformerConfig, layer: int = 0, tp: int = 1) -> nn.Module:
-    """Build the module of the first of ``tp`` ranks, without values and without process groups."""
+def list_blocks(kind: Layer, config: TransformerConfig) -> list[int]:
+    """Return the blocks that have a layer; block 0 if there is none, so that it can still be measured."""
+    if isinstance(kind, Mixer):
+        return [layer for layer in range(config.num_layers) if not config.attends(layer)] or [0]
+    return list(range(config.num_layers + isinstance(kind, Norm)))  # a norm follows the last block too
+
+
+def build_on_meta(kind: Layer, config: TransformerConfig, layer: int | None = None, tp: int = 1) -> nn.Module:
+    """Build the module of the first of ``tp`` ranks, without values and without process groups.
+
+    Without a ``layer`` it is that of the first block that has one.
+    """
+    if layer is None:
+        layer = list_blocks(kind, config)[0]
     group = Group(rank=0, ranks=tuple(range(tp)), device=torch.device("meta"))
     layout = Layout.alone() if tp == 1 else replace(Layout.alone(), tp=group)
     with torch.device("meta"):
         return kind.instantiate(config, layer, layout)
 
 
-def build_as_trained(kind: Layer, config: TransformerConfig, dtype: torch.dtype) -> nn.Module:
-    """Build a whole module on the CPU, by the steps of a training."""
-    holder = nn.ModuleDict({"layer": set_dtype(build_on_meta(kind, config), dtype)})
+def build_as_trained(
+    kind: Layer, config: TransformerConfig, dtype: torch.dtype, layer: int | None = None
+) -> nn.Module:
+    """Build a whole module on the CPU, by the steps of a training; ``layer`` is as in ``build_on_meta``."""
+    holder = nn.ModuleDict({"layer": set_dtype(build_on_meta(kind, config, layer), dtype)})
     vars(holder)["config"] = config
     fill_buffers(holder.to_empty(device="cpu"), torch.device("cpu"))
     initialise(holder, seed=0)
     return holder["layer"]
+
+
+def use_config(kind: Layer, config: TransformerConfig) -> None:
+    """Let a layer read all that it needs of a config: build every block, and run those that keep the config.
+
+    Raises:
+        TokenmillError: such a block cannot run on the meta device.
+    """
+    for layer in list_blocks(kind, config):
+        with torch.device("meta"), blaming(kind, f"block {layer}"):
+            module = build_plain(kind, config, layer, Layout.alone())
+            if any(value is config for part in module.modules() for value in vars(part).values()):
+                module(torch.empty(1, _CPU_LENGTHS[0], config.hidden_size))
 
 
 @functools.lru_cache(maxsize=256)

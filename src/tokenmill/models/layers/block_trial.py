@@ -1,0 +1,331 @@
+"""The checks of a custom layer's module in one block that need values.
+
+A mistake may hide behind small initial values, as behind a LayerScale, or show in only one of torch's modes.
+So a module is checked in training and in evaluation mode, with its initial weights and with others.
+"""
+
+import contextlib
+import functools
+import math
+from collections.abc import Callable, Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from tokenmill.custom import blaming, source_of
+from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.models.layers.measure import build_as_trained
+from tokenmill.models.layers.protocol import Layer, Mixer
+from tokenmill.models.transformer_config import TransformerConfig
+
+__all__: list[str] = []
+
+SHORT_LENGTH = 12
+WHOLE_MODEL_FIX = "write a whole custom model, as docs/any-model.md shows"
+_SPLIT = 7
+_SAME_SHAPES = 1e-6
+"""Relative rounding error that is granted to two passes of equal shapes, which mostly agree in every bit."""
+_OTHER_SHAPES = 2e-5
+"""The same for passes of other shapes, for which a layer may take another algorithm."""
+_MARGIN = 4
+"""Factor by which a difference must exceed the effect of rounding."""
+_NUM_INPUTS = 4
+"""Random inputs on which a difference is measured. It must show on the first and on all others but one,
+since rounding now and then tips a hard decision, such as the choice of an expert."""
+_VECTOR_RANGE = (0.25, 0.75)
+"""Values of a drawn vector: they open a gate, and are valid as a decay, a scale or a variance."""
+
+_Passes = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
+"""Two random inputs [2, positions, hidden_size] -> two outputs that should be equal."""
+
+
+class BrokenRuleError(ConfigError):
+    """A layer runs, and its results break a rule of the protocol."""
+
+
+class _NotFiniteError(ConfigError):
+    """A layer's outputs are not finite, which may be due to the weights or the width of a trial."""
+
+
+class BlockTrial:
+    """The module of one block and its checks, which raise a TokenmillError for a mistake.
+
+    Args:
+        kind: the layer.
+        config: the model.
+        layer: the block.
+        seq_len: the longest sequence to try.
+    """
+
+    def __init__(self, kind: Layer, config: TransformerConfig, layer: int, seq_len: int) -> None:
+        self._kind = kind
+        self._layer = layer
+        self._seq_len = seq_len
+        self._width = config.hidden_size
+        self._weights = "its initial weights"
+        self._generator = torch.Generator().manual_seed(layer)
+        with _empty_as_nan():
+            self._module = build_as_trained(kind, config.of_layer(layer), torch.float32, layer)
+        self._check_initial_values()
+
+    def run_as_built(self) -> None:
+        """Check the module with its initial weights, in training mode."""
+        self._check_all(is_long=True)
+        self._find_idle_parameters()
+
+    def run(self) -> set[str]:
+        """Check the module in both modes with several weights; return the parameters without a gradient."""
+        self._check_both_modes(is_long=False)
+        idle = self._find_idle_parameters()
+        is_long = True
+        for sign in (1, -1):  # a gate may open to either side
+            self._draw_weights(sign)
+            try:
+                self._check_both_modes(is_long=is_long)
+            except BrokenRuleError:
+                raise
+            except TokenmillError:  # these weights are outside the layer's domain, as for a logarithm
+                continue
+            is_long = False
+        return idle
+
+    @torch.no_grad()
+    def _draw_weights(self, sign: int) -> None:
+        """Replace all parameters by values of the size that they may have after a training."""
+        self._weights = "random weights"
+        for value in self._module.parameters():
+            if value.numel() == max(value.shape):
+                value.uniform_(*_VECTOR_RANGE, generator=self._generator).mul_(sign)
+                continue
+            is_positive = sign > 0 and bool((value > 0).all())
+            value.normal_(std=1 / math.sqrt(max(1, math.prod(value.shape[1:]))), generator=self._generator)
+            if is_positive:
+                value.abs_()
+
+    @contextlib.contextmanager
+    def in_mode(self, *, is_training: bool) -> Iterator[None]:
+        """Run the module as a training step does, or as an evaluation does; it ends in training mode."""
+        if not is_training:
+            self._module.eval()
+        try:
+            with torch.set_grad_enabled(is_training):
+                yield
+        finally:
+            if not is_training:
+                self._module.train()
+
+    def call(self, inputs: Tensor, **options: object) -> Tensor:
+        """Return the module's output for a copy of the inputs."""
+        outputs: Tensor = self._module(inputs.clone(), **options)
+        return outputs.detach().clone()
+
+    def draw_inputs(self, seed: int, length: int = SHORT_LENGTH) -> Tensor:
+        """Return two inputs, as one tensor [2, 2, length, hidden_size] that nobody may change."""
+        return _draw_inputs(seed, length, self._width)
+
+    def refuse(
+        self, what: str, *, got: str = "", fix: str = "", kind: type[ConfigError] = BrokenRuleError
+    ) -> ConfigError:
+        """Return the error for a mistake, with the circumstances in which it shows."""
+        mode = "training" if self._module.training else "evaluation"
+        where = f"{self._where()}, block {self._layer}, in {mode} mode with {self._weights}"
+        return kind(f"{self._kind.title} {what}", where=where, got=got, fix=fix)
+
+    def _where(self) -> str:
+        cls = type(self._module)
+        return source_of(self._kind.build if cls.__module__.startswith("torch.") else cls.forward)
+
+    @torch.no_grad()
+    def _check_initial_values(self) -> None:
+        """Then fill parameters of zeros, behind which no other mistake would show."""
+        for name, value in self._module.named_parameters():
+            if value.isnan().any():
+                fix = "set them in __init__, for example with torch.nn.init"
+                raise self.refuse("has a parameter without initial values", got=name, fix=fix)
+            if not value.any():
+                value.normal_(std=0.02, generator=self._generator)
+
+    def _find_idle_parameters(self) -> set[str]:
+        with blaming(self._kind, f"the backward pass of {self._where()}, block {self._layer}"):
+            self._module(self.draw_inputs(0)[0].clone().requires_grad_()).sum().backward()
+        idle = {name for name, value in self._module.named_parameters() if value.grad is None}
+        self._module.zero_grad()
+        return idle
+
+    def _check_both_modes(self, *, is_long: bool) -> None:
+        for is_training in (True, False):
+            with self.in_mode(is_training=is_training):
+                self._check_all(is_long=is_long)
+
+    def _check_all(self, *, is_long: bool) -> None:
+        self.check_repeats()
+        fix = "compute each row of the batch by itself"
+        self._compare(self._change_other_row, "mixes the sequences of a batch", fix)
+        self._check_causality(is_long=is_long)
+        if not isinstance(self._kind, Mixer):
+            self._compare(self._change_start, "reads other tokens", "make it a Mixer")
+            self._compare(self._cut_start, "reads other tokens", "make it a Mixer", _OTHER_SHAPES)
+            return
+        if self._kind.keeps_state:
+            what = "gives other results piece by piece than for a whole sequence"
+            fix = "put all that later tokens need into state, or leave out keeps_state"
+            self._compare(self._run_in_pieces, what, fix, _OTHER_SHAPES)
+        if self._kind.masks_documents:
+            what = "lets one document reach the next"
+            fix = "begin anew where positions is 0, or leave out masks_documents"
+            self._compare(self._change_first_document, what, fix)
+            self._compare(self._run_documents_apart, what, fix, _OTHER_SHAPES)
+
+    def check_repeats(self) -> None:
+        """Check that a call changes nothing, and that a second one gives the same result."""
+        buffers = {name: value.clone() for name, value in self._module.named_buffers()}
+        random_state = torch.get_rng_state()
+        inputs, others = self.draw_inputs(0)
+        given = inputs.clone()
+        first = self._module(given).detach().clone()
+        if not torch.equal(given, inputs):
+            raise self.refuse("changes its input in place", fix="write x = x + y, not x += y")
+        self._check_finite(first)
+        if not torch.equal(random_state, torch.get_rng_state()):
+            fix = "leave out dropout and noise: recomputation and resumed runs would draw other numbers"
+            raise self.refuse("draws random numbers in its forward pass", fix=fix)
+        self.call(others)
+        again = self.call(inputs)
+        now = dict(self._module.named_buffers())
+        changed = [name for name, value in buffers.items() if not torch.equal(value, now[name])]
+        if changed or not torch.equal(first, again):
+            raise self.refuse(
+                "keeps state that it does not declare",
+                got=f"a call changes {', '.join(changed)}" if changed else "another result in a second call",
+                fix="store nothing in the module or in a global variable; "
+                "a mixer with keeps_state = True gets a dict for decoding",
+            )
+
+    def _check_finite(self, outputs: Tensor) -> None:
+        if not outputs.isfinite().all():
+            raise self.refuse("returns NaN or infinity for random inputs", kind=_NotFiniteError)
+
+    def _check_causality(self, *, is_long: bool) -> None:
+        cases = [(SHORT_LENGTH, _SPLIT)]
+        if is_long and isinstance(self._kind, Mixer) and self._seq_len > SHORT_LENGTH:
+            # It may read far ahead, or read ahead only after its first chunk.
+            cases += [(self._seq_len, _SPLIT), (self._seq_len, self._seq_len - _SPLIT)]
+        fix = "let a position read only itself and earlier ones; pad a convolution on the left"
+        for length, split in cases:
+            passes = functools.partial(self._change_end, split)
+            self._compare(passes, "reads later tokens", fix, length=length)
+
+    def _compare(
+        self, passes: _Passes, what: str, fix: str, rounding: float = _SAME_SHAPES, length: int = SHORT_LENGTH
+    ) -> None:
+        """Refuse the layer if two outputs differ by more than rounding, on most random inputs."""
+        difference = self._measure_difference(passes, self.draw_inputs(0, length), rounding)
+        if not difference:
+            return
+        more = (self.draw_inputs(seed, length) for seed in range(1, _NUM_INPUTS))
+        if sum(not self._measure_difference(passes, inputs, rounding) for inputs in more) <= 1:
+            raise self.refuse(what, got=f"outputs that differ by {difference:.3g}", fix=fix)
+
+    def _measure_difference(self, passes: _Passes, inputs: Tensor, rounding: float) -> float:
+        """Return the largest difference of two outputs, or 0 if rounding explains it.
+
+        How far a layer magnifies rounding is measured, by an error of that size in its inputs.
+        """
+        outputs = torch.stack(passes(*inputs))
+        self._check_finite(outputs)
+        difference = float((outputs[0] - outputs[1]).abs().max())
+        if difference <= _MARGIN * rounding * float(outputs.abs().max()):
+            return 0.0
+        errors = rounding * torch.randn(inputs.shape, generator=self._generator)
+        noise = float((torch.stack(passes(*(inputs * (1 + errors)))) - outputs).abs().max())
+        return difference if difference > _MARGIN * noise else 0.0
+
+    def _change_other_row(self, inputs: Tensor, others: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the first and the last row, each computed beside two other rows."""
+        first = self.call(torch.stack([inputs[0], others[1]]))[0]
+        last = self.call(torch.stack([others[0], inputs[1]]))[1]
+        return torch.stack([first, last]), self.call(inputs)
+
+    def _change_end(self, split: int, inputs: Tensor, others: Tensor) -> tuple[Tensor, Tensor]:
+        changed = torch.cat([inputs[0, :split], others[0, split:]])
+        first, second = self.call(torch.stack([inputs[0], changed]))[:, :split]
+        return first, second
+
+    def _change_start(self, inputs: Tensor, others: Tensor, **options: object) -> tuple[Tensor, Tensor]:
+        changed = torch.cat([others[:, :_SPLIT], inputs[:, _SPLIT:]], dim=1)
+        return self.call(changed, **options)[:, _SPLIT:], self.call(inputs, **options)[:, _SPLIT:]
+
+    def _cut_start(self, inputs: Tensor, _others: Tensor) -> tuple[Tensor, Tensor]:
+        return self.call(inputs[:, _SPLIT:]), self.call(inputs)[:, _SPLIT:]
+
+    def _change_first_document(self, inputs: Tensor, others: Tensor) -> tuple[Tensor, Tensor]:
+        return self._change_start(inputs, others, positions=_two_documents())
+
+    def _run_documents_apart(self, inputs: Tensor, _others: Tensor) -> tuple[Tensor, Tensor]:
+        apart = [self.call(part) for part in torch.tensor_split(inputs, [_SPLIT], dim=1)]
+        return self.call(inputs, positions=_two_documents()), torch.cat(apart, dim=1)
+
+    @torch.no_grad()
+    def _run_in_pieces(self, inputs: Tensor, _others: Tensor) -> tuple[Tensor, Tensor]:
+        state: dict[str, Tensor] = {}
+        outputs = []
+        for piece in torch.split(inputs, [_SPLIT, 1, SHORT_LENGTH - _SPLIT - 1], dim=1):
+            before = [(name, value, value.clone()) for name, value in state.items()]
+            outputs.append(self.call(piece, state=state))
+            self._check_finite(outputs[-1])
+            entries: dict[str, object] = dict(state)
+            for name, entry in entries.items():
+                if not isinstance(entry, Tensor) or entry.shape[:1] != piece.shape[:1]:
+                    raise self.refuse("has a state that is not a tensor [batch, …]", got=name)
+            for name in [name for name, value, copy in before if not _are_identical(value, copy)]:
+                fix = f"state[{name!r}] = a new tensor, since the samples of a prompt share the old one"
+                raise self.refuse("changes its state in place", got=name, fix=fix)
+        return torch.cat(outputs, dim=1), self.call(inputs)
+
+
+def check_blocks_apart(trials: Sequence[BlockTrial]) -> None:
+    """Refuse a layer whose result in a block depends on the inputs that earlier blocks have had.
+
+    A pipeline stage would lack those, and recomputation and batched decoding would read other ones.
+    """
+    inputs, others = trials[0].draw_inputs(0)
+    for is_training in (True, False):
+        with contextlib.ExitStack() as stack:
+            for trial in trials:
+                stack.enter_context(trial.in_mode(is_training=is_training))
+            wanted = [trial.call(inputs) for trial in trials]
+            for trial, outputs in zip(trials, wanted, strict=True):
+                if not _are_identical(trial.call(inputs), outputs):
+                    trial.check_repeats()  # it may be the module's own state
+                    raise trial.refuse(
+                        "passes tensors between blocks, for example through a global variable",
+                        got="another result for the same input, after earlier blocks have had other inputs",
+                        fix=f"let a block read only its own input; to connect blocks, {WHOLE_MODEL_FIX}",
+                    )
+                trial.call(others)
+
+
+def _are_identical(first: Tensor, second: Tensor) -> bool:
+    return first.shape == second.shape and torch.allclose(first, second, rtol=0, atol=0, equal_nan=True)
+
+
+def _two_documents() -> Tensor:
+    """Return the ``positions`` of two rows, in which a document begins at the split."""
+    return torch.cat([torch.arange(_SPLIT), torch.arange(SHORT_LENGTH - _SPLIT)]).expand(2, -1)
+
+
+@functools.lru_cache(maxsize=2)  # all blocks take the same short and long ones
+def _draw_inputs(seed: int, length: int, width: int) -> Tensor:
+    return torch.randn(2, 2, length, width, generator=torch.Generator().manual_seed(seed))
+
+
+@contextlib.contextmanager
+def _empty_as_nan() -> Iterator[None]:
+    """Let ``torch.empty`` give NaN, as it does in deterministic mode."""
+    was_on = torch.are_deterministic_algorithms_enabled()
+    only_warned = torch.is_deterministic_algorithms_warn_only_enabled()
+    torch.use_deterministic_algorithms(mode=True, warn_only=True)
+    try:
+        yield
+    finally:
+        torch.use_deterministic_algorithms(was_on, warn_only=only_warned)
