@@ -3,6 +3,7 @@
 from typing import Any
 
 from tokenmill.training.learner import Learner, StepResult
+from tokenmill.training.monitoring.causality import check_causality
 from tokenmill.training.monitoring.metrics import finite
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData
@@ -33,7 +34,11 @@ def measure_heldout(config: TrainerConfig, step: int, learner: Learner, data: Tr
     """Return the fields of the held-out loss after a step; none without held-out text. A collective.
 
     A last step with a sample of its own is measured on the usual one too, on which the curve is drawn.
+
+    Raises:
+        ConfigError: a model with custom code reads later tokens, which is checked without that text too.
     """
+    check_causality(config, step, learner, data.loader)
     num_sequences = config.heldout_sequences_at(step)
     loss = learner.evaluate(data.heldout, num_sequences)
     if loss is None:

@@ -1,0 +1,88 @@
+"""Causality of a model in training, and the mode in which its held-out loss is measured."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+import tricky_layers
+from custom_training import train_with
+from lib.ranks import pool, succeeded
+from training_programs import MODEL, one_world
+
+from tokenmill import allowed_code
+from tokenmill.errors import ConfigError
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.models.layers.trial import try_layers
+from tokenmill.models.transformer import Transformer
+from tokenmill.training.loader import Batch
+from tokenmill.training.monitoring import causality
+from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.parallel_model import ParallelModel
+from tokenmill.values import plain
+
+OPENING = replace(MODEL, mixer={"kind": "tricky_layers.Opening"})
+SOUND = replace(MODEL, mixer={"kind": "tricky_layers.Hidden", "fault": "none"}, attention_layers=(0,))
+FAST = {"schedule": {"peak_learning_rate": 0.02, "warmup_steps": 1}}
+
+
+@pytest.fixture(autouse=True)
+def allowed(monkeypatch):
+    monkeypatch.setattr(allowed_code, "_allowed", {"tricky_layers"})
+
+
+def train(folder, inputs, model, **values):
+    return train_with(0, str(folder), inputs, {"model": plain(model), **FAST, **values}, 0, 1)
+
+
+@pytest.mark.parametrize("names", [["tokens", "heldout"], ["tokens"]], ids=["held out", "none held out"])
+def test_a_leak_that_only_training_opens_ends_it(names, tmp_path, inputs):
+    assert try_layers(OPENING) == ()
+    with pytest.raises(ConfigError, match=r"reads later tokens(.|\n)*after step 4"):
+        train(tmp_path, {name: inputs[name] for name in names}, OPENING)
+
+
+def test_a_leak_is_found_in_bfloat16(tmp_path, inputs):
+    with pytest.raises(ConfigError, match="reads later tokens"):
+        train(tmp_path, inputs, OPENING, dtype="bfloat16", num_steps=30, heldout_every_steps=30)
+
+
+@pytest.mark.parametrize("capacity", [None, 0.5])
+def test_experts_in_bfloat16_raise_no_alarm(capacity, tmp_path, inputs):
+    experts = ExpertsConfig(num_experts=8, num_active=2, intermediate_size=16, capacity_factor=capacity)
+    train(tmp_path, inputs, replace(SOUND, experts=experts), dtype="bfloat16", heldout_every_steps=1)
+
+
+def test_rounding_that_changes_the_loss_in_every_probe_raises_no_alarm(tmp_path, inputs, monkeypatch):
+    generator = torch.Generator().manual_seed(0)
+    monkeypatch.setattr(causality, "_measure_change", lambda *_: 0.02 * torch.randn((), generator=generator))
+    train(tmp_path, inputs, SOUND, dtype="bfloat16", heldout_every_steps=1)
+
+
+def test_a_sound_model_takes_one_probe_and_a_built_in_one_none(tmp_path, inputs, monkeypatch):
+    changes = []
+    measure = causality._measure_change
+    monkeypatch.setattr(causality, "_measure_change", lambda *a: changes.append(measure(*a)) or changes[-1])
+    train(tmp_path / "built in", inputs, MODEL)
+    train(tmp_path / "custom", inputs, SOUND)
+    assert changes == [0.0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("parallel", [{"sharding": "parameters"}, {"pp": 2}], ids=["fsdp", "pp"])
+def test_all_ranks_find_the_leak(parallel, tmp_path, inputs):
+    values = {"model": plain(OPENING), "parallel": parallel, "microbatch_size": 1, **FAST}
+    arguments = (tricky_layers.refusal_of, train_with, str(tmp_path), inputs, values, 0, 2)
+    for text in succeeded(pool(2).each(tricky_layers.allowing, *arguments)):
+        assert "reads later tokens" in text
+
+
+def test_the_loss_is_measured_in_evaluation_mode_and_the_modes_come_back():
+    config = replace(MODEL, feed_forward={"kind": "tricky_layers.Mode"})
+    model = ParallelModel(config, one_world(), ParallelConfig(), microbatch_size=1, seq_len=8)
+    modes = [module.training for module in model.chunks[0].modules()]
+    ids = torch.arange(9)[None]
+    loss = model.evaluate([Batch(inputs=ids[:, :-1], labels=ids[:, 1:])])
+    plain_model = Transformer(config).eval()
+    assert loss.item() == pytest.approx(plain_model.loss(plain_model(ids[:, :-1]), ids[:, 1:]).item())
+    assert [module.training for module in model.chunks[0].modules()] == modes
+    assert set(modes) == {True, False}
