@@ -123,10 +123,18 @@ class Run:
         folders = {name: folder for name, folder in folders_of(self.path, job).items() if name not in worse}
         return Plot(draw_metrics(folders, metrics, self.path, job, lambda: self.metrics(job)))
 
-    def sweep(self) -> list[dict[str, Any]]:
-        """Return the rows of the sweep's table, the best first; none if the run has no sweep."""
+    def sweep(self, *, grouped: bool = False) -> list[dict[str, Any]]:
+        """Return the rows of the sweep's table, the best first; none if the run has no sweep.
+
+        A row has the swept keys twice: as text in ``values``, and with their own types in ``settings``.
+
+        Args:
+            grouped: return a row for each group of members that differ only in their seeds, with ``mean``,
+                ``stderr`` and ``num_parameters``. Its ``is_best`` needs a significant difference. There
+                are no such rows if no seed is swept.
+        """
         summary = summarise_sweep(self.path, self._states())
-        return list(summary["rows"]) if summary else []
+        return list(summary["groups" if grouped else "rows"]) if summary else []
 
     def report(self) -> str:
         """Write ``report.json`` and ``report.html`` anew, and return the path of the page."""

@@ -25,7 +25,7 @@ from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.report_sections.consent import consent_figures
 from tokenmill.operations.report_sections.protection import HITS_TITLE, UNCHECKED_TITLE
 from tokenmill.operations.report_sections.run_warnings import count_skipped
-from tokenmill.operations.sweep import print_sweep
+from tokenmill.operations.sweep import list_winners, print_sweep
 from tokenmill.operations.tables import (
     print_funnel,
     print_heading,
@@ -171,9 +171,8 @@ def print_next(report: Mapping[str, Any], run_dir: str) -> None:
     model = shlex.quote(run_dir)
     allowed = "".join(f" --allow-module {module}" for module in modules)
     if "sweep" in report:  # the commands below would take the last member, not the best
-        for row in report["sweep"]["rows"]:
-            if row["is_best"]:
-                print(f"best {row['origin']}: {latest}/{row['job']}/")
+        for label, job in list_winners(report["sweep"]):
+            print(f"{label}: {latest}/{job}/")
     elif merge := merge_command_of_run(run_dir, [port.replace("/", ".") for port in ports]):
         print(f"export the adapter: tokenmill export {shlex.quote(run_dir)} FOLDER --format adapter")
         print(f"to talk to the model, merge it: {merge}")

@@ -1,9 +1,11 @@
 """The results of a sweep: for each swept job a table of its copies with the best marked, and their curves.
 
-They are read from the job folders whenever they are shown. So they wait for no member, and another metric
+If seeds are swept, a table of the groups that differ only in them comes first, and it alone names a best.
+All are read from the job folders whenever they are shown. So they wait for no member, and another metric
 ranks the same jobs.
 """
 
+import json
 import logging
 import math
 from collections.abc import Mapping, Sequence
@@ -11,24 +13,30 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.config import Override, format_value
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.gangs.logged_steps import read_logged_steps
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.sweep import Sweep, SweptJob, recorded_sweep
 from tokenmill.executors.run_state import diverged_jobs, folders_of, read_run
+from tokenmill.operations.sweep_groups import describe_verdict, group_seeds, is_seed
 from tokenmill.operations.tables import print_heading, print_table
 from tokenmill.telemetry import Report
 from tokenmill.values import nearest
 
-__all__ = ["print_sweep", "summarise_sweep"]
+__all__ = ["list_winners", "print_sweep", "summarise_sweep"]
 
 _DEFAULT_METRICS = ("heldout_loss", "loss")
+_PARAMETERS = "model_parameters"
+"""Counter of a pretraining."""
 _MAX_CURVES = 8
 """A plot has so many colours."""
 _MAX_NAMES = 30
 _MAX_RISE = 1.5
 """A curve of a loss ends where it exceeds this multiple of the highest first point, or the rest look flat."""
 _log = logging.getLogger("tokenmill")
+
+_Row = Mapping[str, Any]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,8 +55,10 @@ class _Copy:
 def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] | None:
     """Return the results of a run's sweep as plain values; None if the run has none.
 
-    The keys are ``metric``, ``mode``, ``figures`` and ``rows``. A row has ``job``, ``origin``, ``values``,
-    ``overrides``, ``state``, ``value`` and ``is_best``; the best of each origin comes first.
+    The keys are ``metric``, ``mode``, ``figures``, ``rows`` and ``groups``. A row has ``job``, ``origin``,
+    ``values`` as text, ``settings`` with their own types, ``overrides``, ``state``, ``value``,
+    ``num_parameters`` and ``is_best``, which marks the best value of any seed; the best of each origin comes
+    first. The groups are those of ``group_seeds``, for each origin that depends on a swept seed.
 
     Args:
         run_url: the folder of the run.
@@ -65,9 +75,13 @@ def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] |
     measured = [origin for origin in candidates if any(metric in copy.numbers for copy in groups[origin])]
     report = Report()
     rows = []
+    seed_groups = []
+    everyone = [copy for copies in groups.values() for copy in copies]
     for origin in measured or candidates[-1:]:
         groups[origin] = _rank(groups[origin], metric, sweep.mode)
-        rows += _add_table(report, groups[origin], metric)
+        own_rows = _build_rows(groups[origin], metric, everyone)
+        rows += own_rows
+        seed_groups += _add_tables(report, own_rows, metric, sweep.mode)
     for copies in groups.values():
         _add_curves(report, copies, metric)
     warnings = []
@@ -80,7 +94,28 @@ def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] |
         )
     if warnings:
         report.note("Warnings of the sweep", " ".join(warnings), kind="warning")
-    return {"metric": metric, "mode": sweep.mode, "rows": rows, "figures": report.figures}
+    return {
+        "metric": metric,
+        "mode": sweep.mode,
+        "rows": rows,
+        "groups": seed_groups,
+        "figures": report.figures,
+    }
+
+
+def list_winners(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return a label and a job for the winner of each swept job; of a group, its best seed."""
+    leaders: dict[str, Mapping[str, Any]] = {}
+    for group in summary.get("groups", ()):  # a report of an earlier release has none
+        leaders.setdefault(group["origin"], group)
+    rows = [row for row in summary["rows"] if row["is_best"] and row["origin"] not in leaders]
+    winners = [(f"best {row['origin']}", row["job"]) for row in rows]
+    for origin, group in leaders.items():
+        if group["is_best"]:
+            winners.append((f"best {origin}", group["jobs"][0]))
+        elif group["num_seeds"]:
+            winners.append((f"first {origin} (not shown to be the best)", group["jobs"][0]))
+    return winners
 
 
 def print_sweep(summary: Mapping[str, Any]) -> None:
@@ -179,32 +214,99 @@ def _rank(copies: Sequence[_Copy], metric: str, mode: str) -> list[_Copy]:
     )
 
 
-def _add_table(report: Report, ranked: Sequence[_Copy], metric: str) -> list[dict[str, Any]]:
-    """Add the table of the copies of one job, and return its rows as mappings."""
-    rows = [
+def _build_rows(ranked: Sequence[_Copy], metric: str, everyone: Sequence[_Copy]) -> list[dict[str, Any]]:
+    """Return the rows of the copies of one job; ``everyone`` has the copies of all jobs."""
+    return [
         {
             "job": copy.name,
             "origin": copy.job.origin,
             "values": dict(copy.job.values),
+            "settings": {key: _parse_value(key, text) for key, text in copy.job.values.items()},
             "overrides": list(copy.job.overrides),
             "state": copy.state,
             "value": copy.numbers.get(metric),
+            "num_parameters": _find_parameters(copy, everyone),
             "is_best": metric in copy.numbers and copy.numbers[metric] == ranked[0].numbers[metric],
         }
         for copy in ranked
     ]
+
+
+def _parse_value(key: str, text: str) -> Any:
+    """Return the value that a table shows as a text; paths and labels stay texts.
+
+    >>> [_parse_value("jobs.a.config.b", text) for text in ("1", "0.001", "true", "[1, 2]", "ipo", "007")]
+    [1, 0.001, True, [1, 2], 'ipo', '007']
+    """
+    if key.startswith("inputs."):
+        return text
+    try:
+        value = Override.parse(f"value={text}").value
+        is_same = format_value(value, key) == text
+        json.dumps(value, allow_nan=False)  # a report must hold it
+    except (TokenmillError, ValueError):
+        return text
+    return value if is_same else text
+
+
+def _find_parameters(copy: _Copy, everyone: Sequence[_Copy]) -> int | None:
+    """Return the size of the model that a copy has trained, or else of the only one that its member has."""
+    if _PARAMETERS in copy.numbers:
+        return int(copy.numbers[_PARAMETERS])
+    sizes = {
+        int(other.numbers[_PARAMETERS])
+        for other in everyone
+        if _PARAMETERS in other.numbers and other.job.values.items() <= copy.job.values.items()
+    }
+    return sizes.pop() if len(sizes) == 1 else None
+
+
+def _add_tables(report: Report, rows: Sequence[_Row], metric: str, mode: str) -> list[dict[str, Any]]:
+    """Add the tables of the copies of one job, and return their groups if seeds are swept."""
+    origin = rows[0]["origin"]
+    keys = list(rows[0]["values"])
+    groups = group_seeds(rows, mode) if any(map(is_seed, keys)) else []
+    if groups:
+        _add_group_table(report, groups, metric)
     cells = [
-        [copy.name, *copy.job.values.values(), row["value"], _describe(copy, is_best=bool(row["is_best"]))]
-        for copy, row in zip(ranked, rows, strict=True)
+        [row["job"], *row["values"].values(), row["value"], _describe(row, may_be_best=not groups)]
+        for row in rows
     ]
-    columns = ["job", *_short_keys(list(ranked[0].job.values)), metric, "note"]
-    report.table(f"Sweep of {ranked[0].job.origin}", columns=columns, rows=cells)
-    return rows
+    report.table(f"Sweep of {origin}", columns=["job", *_short_keys(keys), metric, "note"], rows=cells)
+    return groups
 
 
-def _describe(copy: _Copy, *, is_best: bool) -> str:
-    notes = ["best"] if is_best else [] if copy.state == "complete" else [copy.state]
-    return ", ".join([*notes, *(f"with {text}" for text in copy.job.overrides)])
+def _add_group_table(report: Report, groups: Sequence[_Row], metric: str) -> None:
+    origin = groups[0]["origin"]
+    fields = {"seeds": "num_seeds", metric: "mean", "stderr": "stderr", "p": "p_value"}
+    if any(group["num_parameters"] for group in groups):
+        fields["parameters"] = "num_parameters"
+    cells = [
+        [*group["values"].values(), *(group[name] for name in fields.values()), _describe_group(group)]
+        for group in groups
+    ]
+    columns = [*_short_keys(list(groups[0]["values"])), *fields, "note"]
+    report.table(f"Sweep of {origin}: means over seeds", columns=columns, rows=cells)
+    if len(groups) > 1:
+        report.note(f"Result of the sweep of {origin}", describe_verdict(groups))
+
+
+def _describe(row: _Row, *, may_be_best: bool) -> str:
+    notes = []
+    if may_be_best and row["is_best"]:
+        notes.append("best")
+    elif row["state"] != "complete":
+        notes.append(row["state"])
+    return ", ".join([*notes, *(f"with {text}" for text in row["overrides"])])
+
+
+def _describe_group(group: _Row) -> str:
+    notes = ["best"] if group["is_best"] else []
+    if group["num_diverged"]:
+        notes.append(f"{group['num_diverged']} diverged")
+    if num_missing := len(group["jobs"]) - group["num_seeds"] - group["num_diverged"]:
+        notes.append(f"{num_missing} without a result")
+    return ", ".join([*notes, *(f"with {text}" for text in group["overrides"])])
 
 
 def _short_keys(keys: Sequence[str]) -> list[str]:

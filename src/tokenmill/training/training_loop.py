@@ -455,5 +455,6 @@ class _TrainingLoop:
         publish_outputs(self._config, self._task, self._checkpointer.metrics)
         if note := heldout_note(self._config, self._task, self._data):
             self._task.report.note("Held-out text", note)
+        self._task.counters.add("model_parameters", self._data.model.num_parameters)
         self._task.counters.add("train_steps", self._config.num_steps)
         self._task.counters.add("train_tokens", self._batches.consumed_tokens(self._config.num_steps))
