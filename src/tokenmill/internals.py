@@ -21,6 +21,7 @@ TESTED_VERSIONS = {
     "numba": "0.68.1",
     "tokenizers": "0.23.*",
     "torch": "2.13.0",
+    "transformers": "5.23.*",
     "trackio": "0.47.*",
 }
 """A release that has all that is required of each library."""

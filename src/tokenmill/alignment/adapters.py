@@ -33,7 +33,7 @@ from tokenmill.alignment.prepare import write_tokenizer
 from tokenmill.alignment.weights import adopt_checkpoint, write_weights
 from tokenmill.checkpoint import Box, Checkpoint
 from tokenmill.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY
-from tokenmill.errors import FormatError, InputError
+from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.kernels.packed_products import pack, unpacked
@@ -47,6 +47,7 @@ from tokenmill.models.huggingface.convert import (
 from tokenmill.models.huggingface.families import tensor_table
 from tokenmill.models.huggingface.tensor_names import TensorPart
 from tokenmill.models.huggingface.variants import is_left_out, multimodal_name, text_only_name
+from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import alone
@@ -89,6 +90,9 @@ def check_layers(config: TransformerConfig, lora: LoraConfig) -> tuple[str, ...]
     known = {name.rpartition(".")[2] for name in _layer_names(config)}
     for name in set(lora.layers) - known:
         raise unknown("layer", name, known, "lora.layers")
+    if not known and config.whole is not None:
+        what = f"{config.whole.title} has no plain linear layer in its blocks that could take an adapter"
+        raise ConfigError(what, where="lora", fix="--set jobs.JOB.config.lora=null")
     tensor_table(config)
     mixer = config.recurrent or config.attention_mixer
     return tuple(
@@ -121,7 +125,7 @@ def write_adapter(
         ranks[module] = len(factor_a)
     is_transposed = any(parts[0].is_transposed for parts in tensor_table(config).values())
     # Experts and encoders have modules with the same last names as others; GPT-2 has two modules c_proj.
-    has_namesakes = config.experts is not None or is_multimodal or is_transposed
+    has_namesakes = config.experts is not None or config.is_whole or is_multimodal or is_transposed
     higher = {module: rank for module, rank in ranks.items() if rank != lora.rank}
     options: dict[str, Any] = {
         "peft_type": "LORA",
@@ -183,6 +187,9 @@ def _their_embeddings(
 def _saved_keys(config: TransformerConfig) -> dict[str, str]:
     """Our names of embedding and output layer -> their keys in an adapter's file."""
     embedding = next(iter(tensor_table(config)))
+    if config.is_whole:
+        paths = load_with_torch("whole.tensors").list_paths(replace(config, tied_embeddings=False))
+        return {_EMBED: _PREFIX + embedding, _HEAD: _PREFIX + paths[_HEAD][0]}
     # PEFT goes by the module, which is lm_head also where the files have another name, as those of GPT-NeoX
     return {_EMBED: _PREFIX + embedding, _HEAD: f"{_PREFIX}lm_head.weight"}
 
@@ -221,12 +228,13 @@ def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
         InputError: a file is missing.
         FormatError: it is damaged, no plain LoRA, or made for another model.
     """
-    options, tensors, where = _open(pieces)
+    options, tensors, where = _open(pieces, config)
     for key in _saved_keys(config).values():
         tensors.pop(key, None)
     if config.per_layer_size:
         tensors.pop(_PREFIX + _PER_LAYER_ROWS, None)
-    if left_out := sorted(key for key in tensors if is_left_out(key.removeprefix(_PREFIX))):
+    left_out = sorted(key for key in tensors if is_left_out(key.removeprefix(_PREFIX)))
+    if left_out and not config.is_whole:
         tensors = {key: tensors[key] for key in tensors.keys() - left_out}
         message = "%s: only the text decoder is merged, without %d tensors of other parts, such as %s"
         _log.warning(message, where, len(left_out), left_out[0])
@@ -255,7 +263,7 @@ def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
 
 def read_saved(pieces: Sequence[Piece], config: TransformerConfig) -> dict[str, Tensor]:
     """Embedding and output layer by our names, if an adapter replaces them; raises as ``read_adapter``."""
-    _, tensors, where = _open(pieces)
+    _, tensors, where = _open(pieces, config)
     found = {name: tensors[key] for name, key in _saved_keys(config).items() if key in tensors}
     for name, value in found.items():
         if value.shape != (config.vocab_size, config.hidden_size):
@@ -272,7 +280,7 @@ def read_saved(pieces: Sequence[Piece], config: TransformerConfig) -> dict[str, 
 
 def _read_per_layer(pieces: Sequence[Piece], source: Checkpoint) -> dict[str, Tensor]:
     """Return the per-layer embeddings by our name, if an adapter replaces some of their rows."""
-    options, tensors, where = _open(pieces)
+    options, tensors, where = _open(pieces, TransformerConfig(**source.state.model))
     if (rows := tensors.get(_PREFIX + _PER_LAYER_ROWS)) is None:
         return {}
     table = source.read(exact_name(source, f"model.{_PER_LAYER}"))
@@ -293,8 +301,8 @@ def _find_files(pieces: Sequence[Piece]) -> dict[str, str]:
     return {piece.url.rpartition("/")[2]: piece.url for piece in sorted(pieces, key=lambda p: -len(p.url))}
 
 
-def _open(pieces: Sequence[Piece]) -> tuple[dict[str, Any], dict[str, Tensor], str]:
-    """Return the options, the tensors under the names of a text-only model, and the URL of the tensors."""
+def _open(pieces: Sequence[Piece], config: TransformerConfig) -> tuple[dict[str, Any], dict[str, Tensor], str]:
+    """Return the options, the tensors under the names of the model, and the URL of the tensors."""
     urls = _find_files(pieces)
     if CONFIG_NAME not in urls or WEIGHTS_NAME not in urls:
         raise InputError(
@@ -318,7 +326,7 @@ def _open(pieces: Sequence[Piece]) -> tuple[dict[str, Any], dict[str, Tensor], s
         stored = safetensors.torch.load(storage.read_bytes(urls[WEIGHTS_NAME]))
     except safetensors.SafetensorError as error:
         raise FormatError("the adapter is damaged", where=urls[WEIGHTS_NAME], got=str(error)) from error
-    tensors = {_text_only_key(key): value for key, value in stored.items()}
+    tensors = stored if config.is_whole else {_text_only_key(key): value for key, value in stored.items()}
     return options, tensors, urls[WEIGHTS_NAME]
 
 

@@ -19,6 +19,8 @@ from tokenmill.checkpoint import Checkpoint
 from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.jit import apply
 from tokenmill.kernels.packed_products import BLOCK, PackedWeight, pack, unpacked
+from tokenmill.models.layers.protocol import load_with_torch
+from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape
@@ -164,8 +166,13 @@ def with_default_layers(lora: LoraConfig, sizes: TransformerConfig) -> LoraConfi
 
 def adaptable_layers(model: nn.Module) -> dict[str, ColumnLinear | RowLinear]:
     """Name -> linear layer, of those in the blocks; matrices of routed experts are none."""
-    return {
+    layers = {
         name: layer
         for name, layer in model.named_modules()
         if name.startswith("layers.") and isinstance(layer, ColumnLinear | RowLinear)
     }
+    if not isinstance(model, Transformer) or not model.config.is_whole:
+        return layers
+    trial = load_with_torch("whole.trial")
+    patterns = trial.find_adaptable(model.config)
+    return {name: layer for name, layer in layers.items() if trial.name_pattern(f"{name}.weight") in patterns}

@@ -304,6 +304,7 @@ class ExampleModel(ParallelModel):
             batch = batches[place]
             inputs = self._local(batch.ids) if received is None else received
             hidden: Tensor = chunk(inputs, **self._arguments(batch))
+            chunk.take_own_losses()  # they are for pretraining, as the balance of experts is
             if not chunk.chunk.has_head:
                 return hidden
             if is_fused:  # the microbatch counts as one answer
@@ -364,14 +365,16 @@ class ExampleModel(ParallelModel):
         """Outputs at all scored positions, equal on tensor and context parallel ranks."""
         hidden_th, labels_t = self._scored(hidden, batch)
         if self.role.head == "tokens":
+            hidden_th, weight = chunk.head_operands(hidden_th)
+            is_embedding = chunk.head is None and weight is chunk.head_weight
             own_t = log_probabilities(
                 hidden_th,
-                chunk.head_weight,
+                weight,
                 labels_t,
                 temperature=self.role.temperature,
                 rows=chunk.head_rows,
                 soft_cap=self.config.logit_soft_cap,
-                weight_gradient=self.buckets[0].gradients.get("embed.weight") if chunk.head is None else None,
+                weight_gradient=self.buckets[0].gradients.get("embed.weight") if is_embedding else None,
             )
         else:
             own_t = sum_out(chunk.get_submodule("score")(hidden_th), self.layout.tp)

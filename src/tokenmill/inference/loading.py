@@ -18,6 +18,7 @@ from tokenmill.allowed_code import allow_imports
 from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.errors import InputError
 from tokenmill.executors.inputs.model_names import hub_name, open_hub_model, path_or_hub
+from tokenmill.executors.inputs.options import split_options
 from tokenmill.executors.inputs.weights_origin import refuse_adapter
 from tokenmill.executors.job import Piece
 from tokenmill.executors.record.files import is_run
@@ -90,6 +91,7 @@ def load_model(
     allow_imports(allow_modules)
     config = resolve_engine(config if world is None else replace(config, device=str(world.device)))
     url = folder_of(place, "checkpoint")
+    place, options = split_options(place)
     refuse_adapter(url, place)
     names = set(storage.list_names(url))
     explicit = _tokenizer_at(folder_of(tokenizer, "tokenizer")) if tokenizer else None
@@ -101,7 +103,7 @@ def load_model(
         loaded = explicit or _tokenizer_of_training(url, place)
         engine.check_tokenizer(loaded)
     elif (stored := _find_external(url, names, place)).kind == "huggingface":
-        engine = _external_engine(HfModel(url), config, world, place)
+        engine = _external_engine(HfModel(url, options.implementation or "auto"), config, world, place)
         loaded = explicit or _tokenizer_at(url)
     else:
         model = GgufModel(stored.url)
@@ -165,6 +167,8 @@ def _external_engine(
             fix="give it to a job of reinforcement learning as the input reward_model",
         )
     world = world or lone_world(config)
+    if model.config.transformers is not None and world.everyone.rank == 0:
+        logging.getLogger("tokenmill.inference").warning("%s", model.config.transformers.describe())
     if isinstance(model, GgufModel) and _stays_packed(model.config, config, world):
         check_memory(model.config, config, where=place, packed_bytes=model.packed_bytes())
         part = packed_gguf_model(model, world)
@@ -194,6 +198,7 @@ def folder_of(place: str, port: str) -> str:
     Raises:
         InputError: the run has no such result, or a name is neither a path nor on the Hub.
     """
+    place, options = split_options(place)
     if match := _RESULT.fullmatch(place):
         run, job, port = match.groups()
         if is_run(run):
@@ -201,7 +206,7 @@ def folder_of(place: str, port: str) -> str:
     found = path_or_hub(place, missing=f"no {'tokenizer' if port == 'tokenizer' else 'model'} here")
     if storage.is_hub_model(found) and port in ("tokenizer", "adapter"):
         return open_hub_model(found).download(has_weights=port == "adapter")
-    found = fetch_model(found, place)
+    found = fetch_model(found, place, implementation=options.implementation or "auto")
     url = found if "://" in found else storage.absolute(found)
     if RUN_JSON in storage.list_names(url):
         return _results(url, port, place)[-1]

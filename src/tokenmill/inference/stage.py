@@ -24,6 +24,7 @@ from tokenmill.inference.generation.kv_cache import StaticCache
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.models.attention import ForwardContext
+from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
@@ -71,6 +72,8 @@ class Stage:
 
     def cache(self, max_len: int) -> StaticCache:
         """An empty cache of equally long rows for these layers; the engine itself uses pages directly."""
+        if heads := load_with_torch("whole.trace").list_cached_heads(self.model.config) if self.model.config.is_whole else ():
+            return StaticCache(range(len(heads)), max_len)
         return StaticCache(map(int, self.model.layers), max_len)
 
     def hidden(
@@ -98,6 +101,9 @@ class Stage:
         inputs = ids_bs if self.model.chunk.has_embedding else self._receive(ids_bs)
         if lengths is not None:
             options["rope"] = all_tables(self.model.config, positions, self.dtype, lengths)
+        if wanted is not None and self.model.config.is_whole:  # its last block computes all positions
+            whole_bsh: Tensor = self.model(inputs, positions=positions, **options)
+            return whole_bsh[:, wanted]
         if wanted is not None and self.model.chunk.has_head:
             options["through"] = functools.partial(self._through, wanted)
         states_bsh = self.model(inputs, positions=positions, **options)

@@ -95,6 +95,8 @@ def load_part(
         ConfigError: the model cannot be divided so, or cannot be quantised.
         FormatError: a tensor is missing or damaged.
     """
+    if config.whole is not None:
+        config.whole.check_layout(tp=world.mesh.tp, pp=world.mesh.pp)
     layout = with_shared_parts(replace(Layout.of(world), uneven_heads=True), world, config)
     [chunk] = [chunk] if chunk else chunks_of_rank(config.num_layers, layout.pp)
     with torch.device("meta"):

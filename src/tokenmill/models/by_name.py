@@ -8,13 +8,14 @@ from tokenmill.models.stored import check_supported, find_model
 __all__ = ["fetch_model"]
 
 
-def fetch_model(url: str, place: str, *, is_dry_run: bool = False) -> str:
+def fetch_model(url: str, place: str, *, is_dry_run: bool = False, implementation: str = "auto") -> str:
     """Return the local folder or GGUF file of a model on the Hub, and any other URL as it is.
 
     Args:
         url: as ``path_or_hub`` returns it.
         place: the model as the user named it.
         is_dry_run: fetch no weights; if the cache lacks some, return the URL of the model's commit.
+        implementation: as in an import.
 
     Raises:
         InputError: there is not one whole model, or the Hub refuses.
@@ -28,5 +29,5 @@ def fetch_model(url: str, place: str, *, is_dry_run: bool = False) -> str:
     refuse_adapter(model.url, place)
     model.check_weights()
     if stored := find_model({each: each for each in model.urls}):
-        check_supported(stored)
+        check_supported(stored, implementation)
     return model.url if is_dry_run and not model.has_cached_weights() else model.download()

@@ -1,6 +1,8 @@
 """Validation of a ``TransformerConfig``, which imports this module and is therefore typed as Any here."""
 
+import dataclasses
 import itertools
+import json
 from typing import Any
 
 from tokenmill.errors import ConfigError
@@ -29,10 +31,17 @@ _MAY_BE_ZERO = (
     "num_shared_kv_layers",
     "per_layer_size",
 )
+_OF_ANY_MODEL = ("tied_embeddings", "logit_soft_cap", "logit_divisor", "learned_positions", "model_type")
+_OF_WHOLE_MODELS = {
+    "module": (*_OF_ANY_MODEL, "norm_eps", "rope_theta"),
+    "transformers": (*_OF_ANY_MODEL, "sliding_window", "attention_soft_cap", "attention_sinks"),
+}
+"""Field of a whole model -> the options that such a model may have beside its sizes."""
 
 
 def check_config(config: Any) -> None:
     """Raise ConfigError for sizes and options that make no model."""
+    _check_whole(config)
     _check_options(config)
     _check_layers(config)
     _check_conflicts(config)
@@ -66,6 +75,23 @@ def check_config(config: Any) -> None:
     _check_rope(config)
     _check_latent(config)
     _check_sizes_by_block(config)
+
+
+def _check_whole(config: Any) -> None:
+    """Refuse the options of tokenmill's own blocks for a whole model, on which they would have no effect."""
+    if not config.is_whole:
+        return
+    name = "module" if config.transformers is None else "transformers"
+    for item in dataclasses.fields(config):
+        is_set = item.default is not dataclasses.MISSING and getattr(config, item.name) != item.default
+        if is_set and item.name not in (name, *_OF_WHOLE_MODELS[name]):
+            raise ConfigError(
+                f"an option of tokenmill's own blocks, which a model with `{name}` does not have",
+                where=item.name,
+                expected=f"its default, {item.default}",
+                got=str(getattr(config, item.name)),
+                fix=f"--set jobs.JOB.config.model_changes.{item.name}={json.dumps(item.default)}",
+            )
 
 
 def _check_options(config: Any) -> None:
@@ -183,7 +209,7 @@ def _check_layers(config: Any) -> None:
             expected=f"numbers below num_layers={config.num_layers}, in a model with mamba or another mixer",
             got=", ".join(map(str, outside or config.attention_layers)),
         )
-    if not config.intermediate_size and not (config.mamba or config.mixer or config.feed_forward):
+    if not config.intermediate_size and not (config.mamba or config.mixer or config.feed_forward) and not config.is_whole:
         raise ConfigError(
             "only a model with mamba or a custom layer may have no MLP", where="intermediate_size", got="0"
         )
@@ -278,7 +304,8 @@ def check_quantisable(config: Any, kind: str) -> None:
     """Raise ConfigError for a model whose weights cannot be quantised to ``kind``."""
     if not config.is_quantisable:
         raise ConfigError(
-            "quantised weights of a model with experts or with Mamba-2, or with a custom layer",
+            "quantised weights of a model with experts or with Mamba-2, or with a custom layer"
+            + (", or of one that is not built from tokenmill's blocks" if config.is_whole else ""),
             where="weights",
             expected="a dense model",
             got=kind,

@@ -110,7 +110,16 @@ def changed_model(
         return model
     if changes.get("rope_theta") == "auto":
         changes["rope_theta"] = _extended_rope_theta(model, context_len, options.get("seq_len", 0))
-    return build(TransformerConfig, _merge(_merge(plain(model), asked or {}), changes), "model")
+    changed = build(TransformerConfig, _merge(_merge(plain(model), asked or {}), changes), "model")
+    if model.transformers is not None and changed != model:
+        raise ConfigError(
+            f"{model.transformers.title} cannot be changed by a training",
+            where="model",
+            got=", ".join(_list_changes(model, changed))[:300],
+            fix="leave out model, preset, vocab_size and model_changes; to change an option of the model, edit "
+            "the config.json of its folder",
+        )
+    return changed
 
 
 def _extended_rope_theta(model: TransformerConfig, context_len: int, seq_len: int) -> float:

@@ -58,12 +58,14 @@ class Router(nn.Module):
         bias: [E], added to the scores for the choice of experts only.
         score_bias: [E], added to the logits, in models whose router has a bias.
         gate_scales: [E], factors of the gates, in models that have them.
+        losses: the balance loss and the z-loss, summed over the passes of a step.
         exact: buffers that stay in at least float32.
         pinned: within ``pinned_routing``, the choice of the first call once it is made; else None.
     """
 
     bias: Tensor
-    exact = ("bias",)
+    losses: Tensor
+    exact = ("bias", "losses")
 
     def __init__(
         self, hidden_size: int, config: ExpertsConfig, layout: Layout, *, score_factor: float = 1.0
@@ -79,6 +81,7 @@ class Router(nn.Module):
         if self.gate_scales is not None:
             self.placements["gate_scales"] = replicated_in_region((config.num_experts,), layout)
         self.register_buffer("bias", torch.zeros(config.num_experts))
+        self.register_buffer("losses", torch.zeros(2), persistent=False)
         self.pinned: list[Tensor] | None = None
 
     def forward(self, x_bsh: Tensor) -> tuple[Tensor, Tensor, Tensor]:
@@ -117,14 +120,16 @@ class Router(nn.Module):
     def _loss(self, logits_bse: Tensor, scores_bse: Tensor, chosen_bsk: Tensor) -> Tensor:
         """Per-sequence balance loss plus z-loss, summed over this rank's tokens."""
         config = self._config
-        loss = logits_bse.new_zeros(())
-        if self._layout.tp.rank:  # its gradient counts once
-            return loss
+        balance = z_loss = logits_bse.new_zeros(())
+        if self._layout.tp.rank or not (config.balance_loss or config.z_loss):  # its gradient counts once
+            return balance
         if config.balance_loss:
-            loss = loss + config.balance_loss * self._balance(scores_bse, chosen_bsk)
+            balance = config.balance_loss * self._balance(scores_bse, chosen_bsk)
         if config.z_loss:
-            loss = loss + config.z_loss * logits_bse.logsumexp(dim=-1).square().sum()
-        return loss
+            z_loss = config.z_loss * logits_bse.logsumexp(dim=-1).square().sum()
+        if torch.is_grad_enabled():
+            self.losses += torch.stack([balance, z_loss]).detach()
+        return balance + z_loss
 
     def _balance(self, scores_bse: Tensor, chosen_bsk: Tensor) -> Tensor:
         """Σ over sequences of S · Σ over experts of f · P (arXiv:2412.19437, equations 17 to 20).

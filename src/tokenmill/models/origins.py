@@ -13,6 +13,7 @@ from tokenmill.models.continued import REQUIRED_SIZES, changed_model, continued_
 from tokenmill.models.layers.named import BASES, NamedLayer, find_layer
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.whole.kinds import TransformersModel
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
 from tokenmill.tokens.origins import Vocabulary, check_same, new_tokens_of, shards_at, tokenizer_at
 from tokenmill.values import build, plain
@@ -64,10 +65,12 @@ def model_at(origin: InputOrigin | None) -> KnownModel | None:
     return None
 
 
-def _find_model(origin: InputOrigin) -> KnownModel | None:
+def _find_model(origin: InputOrigin, implementation: str = "auto") -> KnownModel | None:
     files = tuple(origin.files().items())
-    if files and (stored := _read_files(files, origin.files)):
+    if files and (stored := _read_files(files, origin.files, implementation)):
         return stored
+    if origin.role.name == "import" and (source := origin.inputs.get(origin.role.model_from)):
+        return _find_model(source, origin.option("implementation", "auto"))
     if origin.role.name == "pretraining":
         return _predict_trained(origin)
     model = model_at(origin.inputs.get(origin.role.model_from))
@@ -92,7 +95,7 @@ def grown_vocab_size(origin: InputOrigin, vocab_size: int) -> int:
 
 
 @functools.lru_cache(maxsize=8)
-def _read_files(files: tuple[tuple[str, str], ...], listing: Callable[[], object]) -> KnownModel | None:
+def _read_files(files: tuple[tuple[str, str], ...], listing: Callable[[], object], implementation: str) -> KnownModel | None:
     """Describe the model in some files.
 
     Many jobs share a model whose tokenizer takes seconds to load, so the result is cached. ``listing`` is
@@ -104,7 +107,7 @@ def _read_files(files: tuple[tuple[str, str], ...], listing: Callable[[], object
     stored = find_model(dict(files))
     if stored is None:
         return None
-    summary = read_model(stored)
+    summary = read_model(stored, implementation)
     tokenizer = None
     if summary.tokenizer_sha256:
         tokenizer = Vocabulary(where=stored.url, sha256=summary.tokenizer_sha256)
@@ -217,13 +220,16 @@ def check_ids(model: KnownModel, tokenizer: Vocabulary, *, where: str) -> None:
 
 
 def check_import(config: Any, request: EstimateRequest) -> Findings:
-    """Refuse the import of a model whose family or quantization is not supported; raises FormatError."""
-    from tokenmill.models.stored import check_supported, find_model  # deferred, as above
+    """Refuse a model whose family or quantization is not supported, and say if transformers will run it."""
+    from tokenmill.models.stored import check_supported, find_model, read_model  # deferred, as above
 
     origin = request.origins.get("model")
-    if origin and (stored := find_model(origin.files())):
-        check_supported(stored)
-    return Findings()
+    if not origin or not (stored := find_model(origin.files())):
+        return Findings()
+    implementation = getattr(config, "implementation", "auto")
+    check_supported(stored, implementation)
+    values = read_model(stored, implementation).sizes.get("transformers") if stored.is_external else None
+    return Findings(warnings=(TransformersModel(**values).describe(),) if values else ())
 
 
 def check_model_inputs(config: Any, request: EstimateRequest) -> Findings:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from tokenmill.models.layer_configs import ExpertsConfig
-from tokenmill.models.layers.protocol import Layer
+from tokenmill.models.layers.protocol import Layer, load_with_torch
 from tokenmill.models.layers.sizes import ParameterShard, linear_shards, norm_shards
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import (
@@ -27,7 +27,7 @@ __all__ = [
     "is_hidden_matrix",
 ]
 
-OUTSIDE_WIDTH = r"(^|\.)(embed|positions|head|router|conv_[xbcqkv])\.weight$|\.shared\.score$"
+OUTSIDE_WIDTH = r"(^|\.)(embed|positions|head|router|conv_[xbcqkv])\.weight$|\.shared\.score$|^other\."
 """Matrices with at most one dim that grows with the width of a model; to muP all others are hidden ones."""
 
 
@@ -43,6 +43,9 @@ def block_pieces(config: TransformerConfig, layer: int, *, tp: int, ep: int) -> 
     Raises:
         ConfigError: heads, channels, groups or experts cannot be divided so.
     """
+    if config.is_whole:
+        yield from config.mixer_of(layer).parameter_shards(config, layer, tp)
+        return
     config, width, ranks = config.of_layer(layer), config.hidden_size, RankOf(tp)
     has_first, has_last = config.norms != "after", config.norms != "before"
     mixer = config.mixer_of(layer)
@@ -83,6 +86,10 @@ def end_pieces(
     config: TransformerConfig, *, tp: int, has_embedding: bool, has_head: bool
 ) -> Iterator[ParameterShard]:
     """Embedding, final norm and output layer, if present; arguments and errors as in ``block_pieces``."""
+    if config.is_whole:
+        ends = load_with_torch("whole.trace").list_shapes(config).ends
+        yield from (each for each in ends if (has_head if each.name == "head.weight" else has_embedding))
+        return
     shape = (vocabulary_part(config.vocab_size, RankOf(tp)).length, config.hidden_size)
     if has_embedding:
         yield ParameterShard(name="embed.weight", shape=shape)

@@ -7,6 +7,7 @@ Plans and the import job both call ``find_model``, so a plan describes the model
 """
 
 import contextlib
+import importlib.util
 import json
 import re
 from collections.abc import Mapping
@@ -16,12 +17,15 @@ from typing import Any, Literal
 
 from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, NEW_TOKENS_KEY, read_index, state_of
-from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
 from tokenmill.executors.plan import InputFile
 from tokenmill.models.gguf.file import GgufFile, parts_of
 from tokenmill.models.huggingface.families import read_config
+from tokenmill.models.huggingface.family_table import FAMILIES
 from tokenmill.models.huggingface.value_types import check_layout
 from tokenmill.models.huggingface.variants import decoder_config
+from tokenmill.models.layers.protocol import load_with_torch
+from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.object_store.git_lfs import refuse_pointer_file
 from tokenmill.object_store.model_files import choose_weights, read_weight_map
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
@@ -128,7 +132,7 @@ def find_model(files: Mapping[str, str]) -> StoredModel | None:
     return None
 
 
-def check_supported(model: StoredModel) -> None:
+def check_supported(model: StoredModel, implementation: str = "auto") -> None:
     """Refuse an external model that cannot be loaded, as far as its description shows; no weight is read.
 
     Raises:
@@ -141,13 +145,40 @@ def check_supported(model: StoredModel) -> None:
         _refuse_pointers(model)
     if model.kind == "gguf" and storage.is_hub(model.url) and not storage.cached_copy(model.url):
         _check_remote_gguf(model.url)
+    if model.kind == "gguf" and implementation == "transformers":
+        fix = "give the model's Hugging Face folder, or leave out implementation"
+        raise FormatError("tokenmill runs a GGUF file only by its own families", where=model.url, fix=fix)
     if model.kind != "huggingface":
         return
     content = read_hf_config(model.url)
     decoder = decoder_config(content, where=model.url)
-    read_config(decoder, where=model.url)
+    read_any_config(content, model.url, implementation)
     if options := content.get("quantization_config") or decoder.get("quantization_config"):
         check_quantization_method(options, where=model.folder_url)
+
+
+def needs_transformers(content: Mapping[str, Any], where: str, implementation: str) -> bool:
+    """Return whether the library transformers is to run the model of a ``config.json``."""
+    if implementation != "auto":
+        return implementation == "transformers"
+    name = decoder_config(content, where=where).get("model_type")
+    return isinstance(name, str) and name not in FAMILIES
+
+
+def read_any_config(content: Mapping[str, Any], where: str, implementation: str = "auto") -> tuple[TransformerConfig, int]:
+    """Return the config and the context length of a model, of tokenmill's families or through transformers.
+
+    Raises:
+        FormatError: neither can run it.
+        ConfigError: it needs remote code that is not allowed.
+        MissingExtraError: it needs torch and transformers, which are not installed.
+    """
+    if not needs_transformers(content, where, implementation):
+        return read_config(decoder_config(content, where=where), where=where)
+    if importlib.util.find_spec("torch") is None:
+        raise MissingExtraError.of("torch", "transformers", f"the model {content.get('model_type')}")
+    found: tuple[TransformerConfig, int] = load_with_torch("whole.published_config").describe_model(content, where)
+    return found
 
 
 def _refuse_pointers(model: StoredModel) -> None:
@@ -187,7 +218,7 @@ def check_quantization_method(options: Any, *, where: str) -> None:
         )
 
 
-def read_model(model: StoredModel) -> ModelSummary:
+def read_model(model: StoredModel, implementation: str = "auto") -> ModelSummary:
     """Read the sizes and the context length of a model. Nothing is known of a GGUF file in a store.
 
     Raises:
@@ -196,7 +227,7 @@ def read_model(model: StoredModel) -> ModelSummary:
         VersionError: another version of tokenmill wrote the checkpoint.
     """
     if model.kind == "huggingface":
-        return _read_huggingface(model.url)
+        return _read_huggingface(model.url, implementation)
     if model.kind == "gguf":
         file = _open_gguf(model)
         return _read_gguf(file) if file else ModelSummary()
@@ -242,11 +273,11 @@ def read_hf_config(url: str) -> dict[str, Any]:
     return content
 
 
-def _read_huggingface(url: str) -> ModelSummary:
+def _read_huggingface(url: str, implementation: str) -> ModelSummary:
     content = read_hf_config(url)
     try:
-        sizes, seq_len = read_config(decoder_config(content, where=url), where=url)
-    except (FormatError, ConfigError):  # the import explains what it does not support
+        sizes, seq_len = read_any_config(content, url, implementation)
+    except (FormatError, ConfigError, MissingExtraError):  # the import explains what it does not support
         return _read_common_keys(content)
     return ModelSummary(sizes=plain(sizes), seq_len=seq_len)
 

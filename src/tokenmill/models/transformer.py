@@ -34,6 +34,7 @@ from tokenmill.models.attention import (
     times,
 )
 from tokenmill.models.experts import Experts
+from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.norms import LayerNorm, RMSNorm
 from tokenmill.models.parameters import fill_buffers, initialise
 from tokenmill.models.per_layer import PerLayerEmbedding, PerLayerInput
@@ -236,6 +237,8 @@ class Transformer(nn.Module):
     Weights are initialised from seed 0, except on the meta device; ``initialise`` takes another seed.
     Parameters have the names of the whole model, whichever layers are local.
 
+    For a config with ``module`` or ``transformers``, the result is a ``whole.model.WholeModel``.
+
     Without a layout, a tied output layer uses the embedding's weight. With one it is a separate leaf,
     ``head.weight``: the two gradients are then summed in the same order on any ranks, and both leaves stay
     equal.
@@ -250,6 +253,11 @@ class Transformer(nn.Module):
     Raises:
         ConfigError: heads, channels or vocabulary cannot be divided among the tensor parallel ranks.
     """
+
+    def __new__(cls, config: TransformerConfig | None = None, *_: object, **__: object) -> "Transformer":
+        """Choose the class by the config, so that every caller can run a whole model too."""
+        is_whole = cls is Transformer and config is not None and config.is_whole
+        return super().__new__(load_with_torch("whole.model").WholeModel if is_whole else cls)
 
     def __init__(
         self, config: TransformerConfig, layout: Layout | None = None, chunk: Chunk | None = None
@@ -394,16 +402,25 @@ class Transformer(nn.Module):
 
     def loss_of_rows(self, hidden_th: Tensor, labels_t: Tensor, *, z_loss: float = 0.0) -> Tensor:
         """Return ``loss`` for rows [T, H] that have entered the tensor parallel region."""
-        sink = sink_of(self.head_weight)
+        hidden_th, weight = self.head_operands(hidden_th)
+        sink = sink_of(weight)
         return cross_entropy(
             hidden_th,
-            self.head_weight,
+            weight,
             labels_t,
             z_loss=z_loss,
             rows=self.head_rows,
             soft_cap=self.config.logit_soft_cap,
             claim_gradient=sink.claim if sink else None,
         )
+
+    def head_operands(self, hidden: Tensor) -> tuple[Tensor, Tensor]:
+        """Return hidden states and a weight whose product is the logits, for losses that fuse that matmul."""
+        return hidden, self.head_weight
+
+    def take_own_losses(self) -> dict[str, Tensor]:
+        """Return the losses of the last pass that a training must add; experts attach their own."""
+        return {}
 
     def logits(self, hidden: Tensor) -> Tensor:
         """Logits [..., V] of hidden states [..., H], in the model's dtype, for this rank's vocabulary."""

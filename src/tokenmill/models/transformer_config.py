@@ -12,7 +12,8 @@ from tokenmill.models.layers.attention import AttentionMixer, LatentMixer
 from tokenmill.models.layers.delta_net import DeltaNetConfig
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.layers.named import BASES, NamedLayer, find_layer
-from tokenmill.models.layers.protocol import Layer, Mixer
+from tokenmill.models.layers.protocol import Layer, Mixer, load_with_torch
+from tokenmill.models.whole.kinds import OUTSIDE_BLOCKS, TracedBlock, TransformersModel, WholeKind
 from tokenmill.parallel.parts import RankOf, equal_part, key_part, vocabulary_part
 from tokenmill.values import added
 
@@ -23,6 +24,7 @@ _NESTED = {
     "mamba": MambaConfig,
     "latent": LatentConfig,
     "delta_net": DeltaNetConfig,
+    "transformers": TransformersModel,
 }
 _MIXER_FIELDS = ("delta_net", "mamba", "mixer")
 _ATTENTION = AttentionMixer()
@@ -165,6 +167,10 @@ class TransformerConfig:
     """A custom layer in the place of the MLP, named in the same way: a ``FeedForward``."""
     norm: Mapping[str, Any] | None = added(None)
     """A custom norm of the residual stream, named in the same way: a ``Norm``."""
+    module: Mapping[str, Any] | None = added(None)
+    """A custom ``nn.Module`` as the whole model, named in the same way; its constructor gets these sizes."""
+    transformers: TransformersModel | None = added(None)  # noqa: RUF009 - it gives a field
+    """The library transformers runs the whole model. An import sets this, and the sizes with it."""
     attention_layers: tuple[int, ...] = ()
     """Attention blocks of a hybrid model with mamba, delta_net or mixer, numbered from 0."""
     mup_base_hidden_size: int = 0
@@ -245,8 +251,10 @@ class TransformerConfig:
         sizes = {name: size for name, size in sizes.items() if size}
         return replace(self, **sizes) if sizes else self
 
-    def block_kind(self, layer: int) -> tuple[bool, ...]:
+    def block_kind(self, layer: int) -> tuple[int, ...]:
         """Key that is equal for blocks with the same parameter shapes."""
+        if self.is_whole:
+            return self.attends(layer), load_with_torch("whole.trace").list_block_kinds(self)[layer]
         has_own_sizes = self.full_head_dim or self.full_num_kv_heads or self.full_keys_as_values
         is_full = bool(has_own_sizes) and layer in self.full_layers
         more = (self.shares_kv(layer), is_full) if has_own_sizes or self.num_shared_kv_layers else ()
@@ -299,7 +307,17 @@ class TransformerConfig:
     @property
     def custom_layers(self) -> list[Layer]:
         """All custom layers; raises ConfigError if the class of one is missing or not allowed."""
-        return [find_layer(name, values) for name, values in self.named_layers.items()]
+        return [find_layer(name, values) for name, values in self.named_layers.items() if name != "module"]
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether a custom module or transformers computes the model. Nothing is imported."""
+        return self.module is not None or self.transformers is not None
+
+    @property
+    def whole(self) -> WholeKind | None:
+        """That whole model, if there is one; raises ConfigError as ``find_layer``."""
+        return self.transformers or cast("WholeKind | None", self.find_layer("module"))
 
     @property
     def mixer_fields(self) -> list[str]:
@@ -309,6 +327,8 @@ class TransformerConfig:
     @property
     def recurrent(self) -> Mixer | None:
         """The mixer that keeps a state for each sequence in the place of a KV cache, if there is one."""
+        if (whole := self.whole) is not None:
+            return None if whole.takes_attention else whole
         return self.mamba or self.delta_net or cast("Mixer | None", self.find_layer("mixer"))
 
     @property
@@ -318,22 +338,28 @@ class TransformerConfig:
 
     def mixer_of(self, layer: int) -> Mixer:
         """Return the mixer of a block."""
+        if self.is_whole:
+            return TracedBlock(layer=layer)
         return (None if self.attends(layer) else self.recurrent) or self.attention_mixer
 
     @property
     def all_layers(self) -> list[Layer]:
         """Attention, the other mixer, and the custom feed-forward and norm, as far as the model has them."""
+        if self.is_whole:
+            return [TracedBlock(layer=None)]
         found = (self.recurrent, self.find_layer("feed_forward"), self.find_layer("norm"))
         return [self.attention_mixer, *filter(None, found)]
 
     @property
     def is_quantisable(self) -> bool:
         """Whether the weights of all blocks can be quantised."""
-        is_dense = self.experts is None and self.feed_forward is None
+        is_dense = self.experts is None and self.feed_forward is None and not self.is_whole
         return is_dense and (self.recurrent is None or self.recurrent.is_quantisable)
 
     def attends(self, layer: int) -> bool:
         """Whether a block has attention, and not a recurrent layer."""
+        if self.is_whole:
+            return self.recurrent is None
         return not self.mixer_fields or layer in self.attention_layers
 
     def has_experts(self, layer: int) -> bool:
@@ -342,6 +368,8 @@ class TransformerConfig:
 
     def has_mlp(self, layer: int) -> bool:
         """Whether a block has an MLP or experts."""
+        if self.is_whole:  # its blocks are not divided into parts
+            return False
         return self.has_experts(layer) or self.intermediate_size > 0 or self.feed_forward is not None
 
     @property
@@ -352,6 +380,8 @@ class TransformerConfig:
     @property
     def num_parameters(self) -> int:
         """Number of parameters; a tied embedding counts once."""
+        if self.is_whole:
+            return int(load_with_torch("whole.trace").list_shapes(self).num_parameters)
         embeddings = self.vocab_size * self.hidden_size * (1 if self.tied_embeddings else 2)
         blocks = sum(self.of_layer(layer)._block_parameters(layer) for layer in range(self.num_layers))
         return embeddings + self.num_input_parameters + blocks + self._norm_parameters
@@ -389,6 +419,8 @@ class TransformerConfig:
         sizes = self.of_layer(layer)
         hidden_size = self.hidden_size
         total = self.mixer_of(layer).count_active(sizes, layer)
+        if self.is_whole:
+            return total
         total += 3 * hidden_size * self.per_layer_size  # with its share of the projection before the blocks
         if feed_forward := self.find_layer("feed_forward"):
             return total + feed_forward.count_active(self, layer)
@@ -402,6 +434,8 @@ class TransformerConfig:
     def num_active_parameters(self) -> int:
         """Weights that multiply a token: of experts the active ones, without the embedding's look-up."""
         blocks = sum(map(self.active_matrices, range(self.num_layers)))
+        if self.is_whole:
+            blocks += self.active_matrices(OUTSIDE_BLOCKS)
         return blocks + self.vocab_size * self.hidden_size
 
     def flops_per_token(self, seq_len: int, *, is_causal: bool = False) -> float:
@@ -432,7 +466,7 @@ def check_tensor_parallel(
     Raises:
         ConfigError: heads, channels, vocabulary or, with sequence parallelism, the sequence do not divide.
     """
-    for layer in config.all_layers:
+    for layer in [config.whole] if config.whole else config.all_layers:
         layer.check_layout(tp=tp)
     group = RankOf(tp)
     equal_part(config.num_heads, group, what="num_heads")

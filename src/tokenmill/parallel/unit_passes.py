@@ -8,11 +8,16 @@ The last block and the head stay gathered for their backward pass, which follows
 A hook on each unit's output marks where its backward pass begins. Autograd runs the nodes of a graph in
 reverse order of their creation, so all gradients of the later units are complete by then. The collectives
 depend on the model alone, never on which gradients a rank has.
+
+A whole model calls its blocks in any order and any number of times, and may use its other parameters anywhere.
+``CallPasses`` follows its calls, and keeps those others gathered from its start to the end of its backward pass.
 """
 
 import functools
 from collections.abc import Callable
+from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from tokenmill.internals import require_internal
@@ -110,3 +115,100 @@ class UnitPasses:
             if self._gradients is not None:
                 self._gradients.take(unit)
         self._num_open = first
+
+
+class CallPasses:
+    """As ``UnitPasses``, for a whole model. All ranks must call the same blocks in the same order.
+
+    After each call comes a mark in the graph. The marks form a chain that ends in the loss, so the backward
+    pass meets each of them, in reverse order, whichever results of a block have a gradient.
+    """
+
+    def __init__(self, model: nn.Module, weights: ShardedWeights, gradients: ShardedGradients | None) -> None:
+        self._weights = weights
+        self._gradients = gradients
+        self._units = {block: f"layers.{key}" for key, block in model.get_submodule("layers").named_children()}
+        self._device = next(model.parameters()).device
+        self._calls: list[str] = []
+        self._link = torch.empty(0)
+
+    def forward(self, run: Callable[[], Tensor]) -> Tensor:
+        """Return the result of a forward pass, which must call each block through ``block``."""
+        self._calls = []
+        self._link = torch.zeros((), device=self._device, requires_grad=True)
+        for unit in (EMBEDDING, HEAD):
+            self._weights.gather(unit)
+        self._weights.prefetch("layers.0")
+        output = run()
+        for unit in self._units.values():  # the last one called, and any that was prefetched in vain
+            self._weights.free(unit)
+        if self._weights.is_stale:
+            self._weights.refresh()  # the blocks that this pass has left out
+        link, self._link = self._link, torch.empty(0)
+        if output.requires_grad:
+            return output + _Mark.apply(link, functools.partial(self._start_backward, self._calls)).to(output.dtype)  # type: ignore[no-untyped-call,no-any-return]  # torch's
+        for unit in (EMBEDDING, HEAD):
+            self._weights.free(unit)
+        return output
+
+    def block(self, block: nn.Module, inputs: Tensor, run: Callable[[], Tensor]) -> Tensor:
+        """Return the result of ``run``, which calls a block."""
+        unit = self._units[block]
+        if self._calls and self._calls[-1] != unit:
+            self._weights.free(self._calls[-1])
+        self._weights.gather(unit)
+        self._weights.prefetch(f"layers.{int(unit.partition('.')[2]) + 1}")  # the usual order
+        output = run()
+        reach = functools.partial(self._reach_call, self._calls, len(self._calls))
+        self._link = _Mark.apply(self._link, reach)  # type: ignore[no-untyped-call]  # torch's
+        self._calls.append(unit)
+        return output
+
+    def _start_backward(self, calls: list[str]) -> None:
+        name = "torch.autograd.Variable._execution_engine.queue_callback"
+        finish = functools.partial(self._finish_backward, calls)
+        require_internal(name, "the backward pass of sharded parameters")(finish)
+        for unit in (EMBEDDING, HEAD):  # the backward pass of another microbatch may have freed them
+            self._weights.gather(unit)
+        if calls:
+            self._weights.prefetch(calls[-1])
+
+    def _reach_call(self, calls: list[str], place: int) -> None:
+        if place + 1 < len(calls):
+            self._close(calls, place + 1)
+        self._weights.gather(calls[place])
+        if place:
+            self._weights.prefetch(calls[place - 1])
+        if self._gradients is not None:  # behind the prefetch, which is needed sooner
+            self._gradients.send()
+
+    def _close(self, calls: list[str], place: int) -> None:
+        """End the backward pass of a call; a block's gradients are complete after its earliest one."""
+        if not place or calls[place - 1] != calls[place]:
+            self._weights.free(calls[place])
+        if self._gradients is not None and calls.index(calls[place]) == place:
+            self._gradients.take(calls[place])
+
+    def _finish_backward(self, calls: list[str]) -> None:
+        if calls:
+            self._close(calls, 0)
+        for unit in (HEAD, EMBEDDING):
+            self._weights.free(unit)
+            if self._gradients is not None:
+                self._gradients.take(unit)
+        if self._gradients is not None:
+            self._gradients.settle()
+
+
+class _Mark(torch.autograd.Function):
+    """Passes a zero on, and calls a function when the backward pass gets there."""
+
+    @staticmethod
+    def forward(ctx: Any, link: Tensor, reach: Callable[[], None]) -> Tensor:
+        ctx.reach = reach
+        return link.clone()
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
+        ctx.reach()
+        return gradients[0], None

@@ -14,12 +14,12 @@ from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.executors.ports import role_of_entry
 from tokenmill.recipes.draft import RecipeDraft
-from tokenmill.values import Place, check_value, plain, wrong_value
+from tokenmill.values import Place, check_value, wrong_value
 
 __all__ = ["check_stored_layers", "complete_custom_layers", "share_allowed_code"]
 
 _MODEL_KEYS = ("model", "model_changes")
-_LAYER_KEYS = ("mixer", "feed_forward", "norm")
+_LAYER_KEYS = ("mixer", "feed_forward", "norm", "module")
 
 
 def complete_custom_layers(draft: RecipeDraft) -> RecipeDraft:
@@ -73,6 +73,8 @@ def check_stored_layers(
         from tokenmill.models.layers.named import changed_code_warning, layer_classes  # deferred, as below
 
         needed = {name: name.rpartition(".")[0] for name in layer_classes(state.model).values()}
+        if remote := (state.model.get("transformers") or {}).get("code") and _find_remote_module(state):
+            needed["the remote code that it came with"] = remote
         missing = {name: module for name, module in needed.items() if not is_among(module, job.allow_modules)}
         if missing:
             modules = sorted(set(missing.values()))
@@ -84,6 +86,12 @@ def check_stored_layers(
             )
         warnings.append(changed_code_warning(state, f"the model in {origins[key].name}"))
     return [warning for warning in warnings if warning]
+
+
+def _find_remote_module(state: State) -> str:
+    from tokenmill.models.whole.kinds import remote_module  # deferred: few recipes get here
+
+    return remote_module(json.loads(state.model["transformers"]["config"]))
 
 
 def _stored_state(origin: InputOrigin) -> State | None:
@@ -115,8 +123,8 @@ def _complete(value: Any, place: Place, modules: list[str]) -> Any:
         return value
     if not (is_layer and "." in str(value.get("kind"))):
         return {key: _complete(item, place.at(key), modules) for key, item in value.items()}
-    from tokenmill.models.layers.named import build_layer  # deferred: few recipes get here
+    from tokenmill.models.layers.named import build_layer, describe_layer  # deferred: few recipes get here
 
     modules.append(str(value["kind"]).rpartition(".")[0])
     allow_imports(modules)
-    return {"kind": value["kind"], **plain(build_layer(place.path[-1], value, place))}
+    return {"kind": value["kind"], **describe_layer(build_layer(place.path[-1], value, place))}

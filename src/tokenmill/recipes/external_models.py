@@ -92,7 +92,7 @@ def import_external_models(draft: RecipeDraft) -> RecipeDraft:
     given = draft.inputs
     for name in sorted(sources & given.keys()):
         urls = paths_of(given[name])
-        if not any(is_external(storage.absolute(url)) for url in urls):
+        if not any(is_external(storage.absolute(split_options(url)[0])) for url in urls):
             continue
         if len(urls) > 1:
             raise ConfigError(
@@ -103,6 +103,17 @@ def import_external_models(draft: RecipeDraft) -> RecipeDraft:
                 fix="evaluate each external model in a run of its own",
             )
         draft = _import_model(draft, name)
+    return _choose_implementations(draft)
+
+
+def _choose_implementations(draft: RecipeDraft) -> RecipeDraft:
+    """Give each import the option ``#implementation`` of its input."""
+    for name, job in draft.jobs.items():
+        given = draft.inputs.get(draft.inputs_of(name).get("model", "")) if job.get("entry") == _ENTRY else None
+        for url in paths_of(given) if given else ():
+            if implementation := split_options(url)[1].implementation:
+                config = {**(job.get("config") or {}), "implementation": implementation}
+                draft = draft.with_job(name, {**job, "config": config})
     return draft
 
 
@@ -213,4 +224,4 @@ def _import_job(entry: str, model: str) -> JobValues:
 
 
 def _has_tokenizer(url: str) -> bool:
-    return any(file.url.endswith(_TOKENIZERS) for file in storage.list_files(storage.absolute(url)))
+    return any(file.url.endswith(_TOKENIZERS) for file in storage.list_files(storage.absolute(split_options(url)[0])))

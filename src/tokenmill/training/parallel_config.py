@@ -167,6 +167,9 @@ def check(
     model.check_seq_len(
         seq_len, where="seq_len", fix=f"--set jobs.JOB.config.seq_len={model.learned_positions}"
     )
+    if model.whole is not None:
+        stages = parallel.pp * parallel.chunks_per_rank
+        model.whole.check_layout(tp=parallel.tp, cp=parallel.cp, pp=stages, ep=parallel.ep)
     for layer in model.all_layers:
         layer.check_layout(cp=parallel.cp)
     local_ranges(seq_len, parallel.cp, 0, parallel.context_order)

@@ -47,7 +47,7 @@ from tokenmill.parallel.ring_tiles import RingTiles, document_tiles, span_tiles
 from tokenmill.parallel.schedule import PipelineSchedule, forward_only
 from tokenmill.parallel.sharded_gradients import ShardedGradients
 from tokenmill.parallel.sharded_weights import ShardedWeights, ShardGroups, shard_parameters, shards_of
-from tokenmill.parallel.unit_passes import UnitPasses
+from tokenmill.parallel.unit_passes import CallPasses, UnitPasses
 from tokenmill.training.compute_settings import allow_varying_sizes, check_compiler
 from tokenmill.training.custom.losses import Objective
 from tokenmill.training.loader import Batch, document_lengths
@@ -79,6 +79,7 @@ class ParallelModel:
         chunks: its layers. Sharded parameters have values only in a pass and in ``whole_weights``.
         buckets: its gradients, chunk by chunk.
         consumed_tokens: tokens trained on so far; the trainer sets it before it calls a hook.
+        own_losses: name -> sum over this rank's tokens of the last step, of each own loss of a whole model.
     """
 
     def __init__(
@@ -94,6 +95,7 @@ class ParallelModel:
     ) -> None:
         self.config, self.dtype, self._parallel = config, dtype, parallel
         self.consumed_tokens = 0
+        self.own_losses: dict[str, Tensor] = {}
         if parallel.ep > 1:
             allow_varying_sizes(world.device)
         layout = Layout.of(
@@ -183,7 +185,7 @@ class ParallelModel:
         """
         check_compiler(self.device)
         communicates = self.layout.tp.size * self.layout.cp.size > 1 or self.config.experts is not None
-        communicates |= self._sharding in ("gradients", "parameters")
+        communicates |= self._sharding in ("gradients", "parameters") or self.config.is_whole
         if self.device.type == "cpu" and not communicates and self._parallel.recompute_kind == "none":
             model.compile()
             return
@@ -290,7 +292,8 @@ class ParallelModel:
         gradients = buckets if isinstance(buckets, ShardedGradients) else None
         if weights is None or (gradients is None and weights.is_resident and not weights.is_stale):
             return run
-        units, inner = UnitPasses(chunk, weights, gradients), self._through
+        units = (CallPasses if self.config.is_whole else UnitPasses)(chunk, weights, gradients)
+        inner = self._through
 
         def forward(received: Tensor | None, microbatch: int) -> Tensor:
             self._through = functools.partial(_run_unit, units, inner)
@@ -304,6 +307,15 @@ class ParallelModel:
     def experts(self) -> list[Experts]:
         """This rank's mixture-of-experts modules, in layer order."""
         return [module for chunk in self.chunks for module in chunk.modules() if isinstance(module, Experts)]
+
+    def sum_own_losses(self) -> dict[str, Tensor]:
+        """Return this rank's sums of the last step's losses from within the model, alike named on all."""
+        experts = self.config.experts
+        if experts is None:
+            return self.own_losses
+        totals = sum((module.router.losses for module in self.experts()), torch.zeros(2, device=self.device))
+        weights = {"balance": experts.balance_loss, "router_z": experts.z_loss}
+        return {name: totals[place].double() for place, name in enumerate(weights) if weights[name]}
 
     def local(self, batch: Batch) -> Batch:
         """This rank's context parallel slice of a batch, on its device; ``documents`` stay whole."""
@@ -342,6 +354,8 @@ class ParallelModel:
             self._schedules[len(batches)] = self._parallel.schedule(len(batches))
         for module in self.experts():
             module.loss_scale.value = 1 / num_valid
+            module.router.losses.zero_()
+        self.own_losses = {}
         for buckets in self.buckets:
             buckets.start_step()
         passes = [
@@ -472,7 +486,7 @@ def _initialise(model: Transformer, seed: int) -> None:
 
 
 def _run_unit(
-    units: UnitPasses, inner: BlockWrapper | None, block: nn.Module, x_bph: Tensor, call: ForwardContext
+    units: UnitPasses | CallPasses, inner: BlockWrapper | None, block: nn.Module, x_bph: Tensor, call: ForwardContext
 ) -> Tensor:
     return units.block(
         block, x_bph, lambda: block(x_bph, call) if inner is None else inner(block, x_bph, call)
@@ -508,4 +522,9 @@ class _ChunkForward:
         else:
             loss = self._objective(self._chunk, hidden, batch, z_loss=self._z_loss)
         self.total += loss.detach()
+        for name, own in self._chunk.take_own_losses().items():
+            if torch.is_grad_enabled():
+                totals = self._model.own_losses
+                totals[name] = totals.get(name, 0) + own.detach().double()
+                loss = loss + own
         return loss / self._num_valid

@@ -143,9 +143,10 @@ def _contexts(block: _Part, saved: tuple[str, ...]) -> tuple[_Context, _Context]
 
 @contextlib.contextmanager
 def _second_pass(block: _Part, inner: _Context) -> Iterator[None]:
-    """Restore the experts' token counts afterwards: the first pass has already counted."""
+    """Restore the experts' token counts and losses afterwards: the first pass has already counted."""
     modules = block.modules() if isinstance(block, nn.Module) else ()
-    counts = [module.counts for module in modules if isinstance(module, Experts)]
+    experts = [module for module in modules if isinstance(module, Experts)]
+    counts = [each for module in experts for each in (module.counts, module.router.losses)]
     before = [count.clone() for count in counts]
     try:
         with inner:

@@ -30,6 +30,9 @@ def sizes_at(origin: InputOrigin | None) -> TransformerConfig | None:
         return None
     if stored := find_model(origin.files()):
         return _read_sizes(stored)
+    source = _model_source(origin) if origin.role.name == "import" else None
+    if source is not None and (stored := find_model(source.files())):
+        return _read_sizes(stored, origin.option("implementation", "auto"))
     if origin.role.name == "pretraining":
         return _predict_sizes(origin)
     sizes = sizes_at(_model_source(origin))
@@ -47,11 +50,11 @@ def _model_source(origin: InputOrigin) -> InputOrigin | None:
     return origin.inputs.get(origin.role.model_from or "checkpoint")
 
 
-def _read_sizes(stored: StoredModel) -> TransformerConfig | None:
+def _read_sizes(stored: StoredModel, implementation: str = "auto") -> TransformerConfig | None:
     if stored.kind == "checkpoint":
         return TransformerConfig(**read_model(stored).sizes)
     if stored.kind == "huggingface":  # the names of the weights can decide whether the embeddings are tied
-        return HfModel(stored.folder_url).config
+        return HfModel(stored.folder_url, implementation).config
     stored.check_single()
     # A GGUF file in a store would be downloaded whole.
     return GgufModel(stored.url).config if storage.is_local(stored.url) else None

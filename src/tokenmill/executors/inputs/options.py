@@ -15,6 +15,7 @@ __all__ = ["InputOptions", "split_options"]
 
 _OPTIONS = re.compile(r"(?:#[a-z_]+=[^#/]*)+$")
 _NUMBERS = {"first": int, "share": float, "seed": int}
+_IMPLEMENTATIONS = ("auto", "tokenmill", "transformers")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,6 +24,8 @@ class InputOptions:
 
     config: str = ""
     """Configuration of a data set of the Hub."""
+    implementation: str = ""
+    """For a model: tokenmill or transformers, as in an import."""
     split: str = ""
     """Its split; several are joined by ``+``."""
     share: float = 1.0
@@ -56,6 +59,8 @@ def split_options(text: str) -> tuple[str, InputOptions]:
 
 
 def _value(name: str, text: str, where: str) -> object:
+    if name == "implementation" and text not in _IMPLEMENTATIONS:
+        raise values.unknown("implementation", text, _IMPLEMENTATIONS, where)
     try:
         value = _NUMBERS[name](text) if name in _NUMBERS else text
     except ValueError:

@@ -36,11 +36,11 @@ class CompiledDecoder:
 
     def __init__(self, model: Transformer, memory: PageMemory) -> None:
         config = model.config
-        if config.experts or config.recurrent or model.layout.model.size > 1:
+        if config.experts or config.recurrent or config.is_whole or model.layout.model.size > 1:
             raise ConfigError(
                 "compiled decoding of a model with experts, with recurrent layers or on several ranks",
                 where="compile",
-                expected="a dense model on one rank",
+                expected="a dense model of tokenmill's own blocks, on one rank",
                 fix="leave out the option compile",
             )
         self._model, self._memory, self._device = model, memory, model.embed.weight.device

@@ -13,6 +13,7 @@ from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.generation.paged_cache import PageMemory
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.gpu.sizes import state_bytes, step_bytes
+from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.devices import free_bytes
 
@@ -24,6 +25,9 @@ _MARGIN = 0.05
 
 def token_bytes(engine: EngineLike) -> int:
     """Bytes of one token in this rank's KV cache."""
+    config = engine.model.config
+    if config.is_whole and config.recurrent is not None:  # its own cache is not in the pages, but counts so
+        return int(load_with_torch("whole.trace").count_state(config)[1]) * engine.stage.dtype.itemsize
     return 2 * sum(map(math.prod, _kv_shapes(engine).values())) * engine.stage.dtype.itemsize
 
 
@@ -93,5 +97,7 @@ def allocate_cache(engine: EngineLike, memory: PageMemory) -> None:
 
 def _kv_shapes(engine: EngineLike) -> dict[int, tuple[int, int]]:
     """Layer whose KV cache a local block uses -> its KV heads on this rank, and their width."""
+    if engine.model.config.is_whole:
+        return dict(enumerate(load_with_torch("whole.trace").list_cached_heads(engine.model.config)))
     modules = (getattr(block, "attention", None) for block in engine.model.layers.values())
     return {each.layer: (each.num_kv_heads, each.head_dim) for each in modules if each is not None}

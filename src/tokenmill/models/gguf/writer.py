@@ -147,6 +147,13 @@ def choose_architecture(config: TransformerConfig, seq_len: int) -> tuple[str, d
     Raises:
         FormatError: no supported architecture has all options of the model.
     """
+    if config.transformers is not None:
+        raise FormatError(
+            f"{config.transformers.title} cannot be written as GGUF",
+            where="format",
+            expected="a model of a family in docs/model-families.md",
+            fix="export a folder, and give that to llama.cpp's convert_hf_to_gguf.py",
+        )
     if config.named_layers:
         raise FormatError(
             "GGUF cannot express a custom layer",

@@ -4,6 +4,7 @@
 export concatenates. Both work tensor by tensor, so a model need not fit into memory twice.
 """
 
+import functools
 import json
 import logging
 import re
@@ -35,9 +36,10 @@ from tokenmill.models.huggingface.variants import (
 )
 from tokenmill.models.huggingface.weight_files import INDEX_NAME, ONE_FILE, WeightFiles, WeightSource
 from tokenmill.models.parameters import check_finite, exact_names
-from tokenmill.models.stored import read_hf_config
+from tokenmill.models.stored import needs_transformers, read_any_config, read_hf_config
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.whole.published_files import ExportedTensors, code_files, read_tensors
 
 __all__ = [
     "CONFIG_NAME",
@@ -61,11 +63,14 @@ _SCORE = "score.weight"
 """Output layer of a ``…ForSequenceClassification``, in place of ``lm_head``."""
 _INV_FREQ = "rotary_emb.inv_freq"
 """Suffix of the RoPE frequencies that old files store, although they follow from the config."""
+_Maker = Callable[[], Mapping[str, Tensor]]
 _DTYPE_NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16", torch.float16: "float16"}
 
 
 class HfModel:
     """Model in a Hugging Face folder: local, in an object store or on the Hub.
+
+    ``implementation`` is as in an import: auto, tokenmill or transformers.
 
     Raises:
         InputError: a file is missing.
@@ -79,10 +84,26 @@ class HfModel:
         is_multimodal: the folder holds the model as the text decoder of a multimodal one.
     """
 
-    def __init__(self, folder_url: str) -> None:
+    def __init__(self, folder_url: str, implementation: str = "auto") -> None:
         self.folder_url = folder_url
         where = storage.join(folder_url, CONFIG_NAME)
         content = read_hf_config(where)
+        if needs_transformers(content, where, implementation):
+            self._open_whole(content, where)
+        else:
+            self._open_family(content, where)
+
+    def _open_whole(self, content: Mapping[str, Any], where: str) -> None:
+        self.config, self.seq_len = read_any_config(content, where, "transformers")
+        self.has_score = False
+        self.is_multimodal = False  # its adapters and exports have the published names anyway
+        self._weights: WeightSource = WeightFiles(self.folder_url)
+        text = content.get("text_config") or {}
+        if options := content.get("quantization_config") or text.get("quantization_config"):
+            self._weights = DequantisedWeights(self._weights, options, where=self.folder_url)
+
+    def _open_family(self, content: Mapping[str, Any], where: str) -> None:
+        folder_url = self.folder_url
         weights: WeightSource
         self._left_out: list[str] = []
         self.is_multimodal = has_encoders(content)
@@ -120,6 +141,9 @@ class HfModel:
         Raises:
             FormatError: tensors are missing or unexpected, or have the wrong shape.
         """
+        if self.config.transformers is not None:
+            yield from read_tensors(self.config, self._weights, self.folder_url)
+            return
         table, shapes = tensor_names.tensor_table(self.config, self._family), shapes_of(self.config)
         if self.has_score:
             self._check_score()
@@ -294,21 +318,13 @@ def hf_files(
     if packing is not None:
         check_packable(config)
         content["quantization_config"] = dict(packing.options)
-    table, shapes = tensor_table(config), shapes_of(config)
-    groups = _file_groups(table, shapes, dtype.itemsize, file_bytes)
-    exact = exact_names_of(config)
+    yield from code_files(config).items()
+    groups = _file_groups(_list_parts(config, read, dtype, packing), dtype.itemsize, file_bytes)
     weight_map: dict[str, str] = {}
     total = 0
-    for number, names in enumerate(groups, start=1):
+    for number, makers in enumerate(groups, start=1):
         file = ONE_FILE if len(groups) == 1 else f"model-{number:05d}-of-{len(groups):05d}.safetensors"
-        tensors: dict[str, Tensor] = {}
-        for name in names:
-            value = join_parameters(table[name], read)
-            if packing is not None and is_packed(name, value.shape):
-                tensors |= packing.pack(name, value)
-            else:
-                is_exact = any(part.name in exact for part in table[name])
-                tensors[name] = value.to(torch.float32 if is_exact else dtype).contiguous()
+        tensors = {name: value for make in makers for name, value in make().items()}
         total += sum(value.nbytes for value in tensors.values())
         weight_map |= dict.fromkeys(tensors, file)
         yield file, safetensors.torch.save(tensors, metadata={"format": "pt"})
@@ -341,20 +357,39 @@ def fold_mup_factors(config: TransformerConfig, read: Callable[[str], Tensor]) -
     return scaled
 
 
-def _file_groups(
-    table: Mapping[str, tuple[TensorPart, ...]],
-    shapes: Mapping[str, tuple[int, ...]],
-    itemsize: int,
-    limit: int,
-) -> list[list[str]]:
-    groups: list[list[str]] = [[]]
+def _list_parts(
+    config: TransformerConfig, read: Callable[[str], Tensor], dtype: torch.dtype, packing: QuantisedFormat | None
+) -> Iterator[tuple[int, _Maker]]:
+    """Yield the number of values, and a function that makes them, for the tensors that go into one file."""
+    exact = exact_names_of(config)
+    if config.transformers is not None:
+        exported = ExportedTensors(config, read)
+        for names in exported.groups:
+            convert = functools.partial(exported.convert, names, lambda name: torch.float32 if name in exact else dtype)
+            yield exported.count_values(names), convert
+        return
+
+    def make(name: str, parts: tuple[TensorPart, ...]) -> Mapping[str, Tensor]:
+        value = join_parameters(parts, read)
+        if packing is not None and is_packed(name, value.shape):
+            return packing.pack(name, value)
+        is_exact = any(part.name in exact for part in parts)
+        return {name: value.to(torch.float32 if is_exact else dtype).contiguous()}
+
+    shapes = shapes_of(config)
+    for name, parts in tensor_table(config).items():
+        yield _num_values(parts, shapes), functools.partial(make, name, parts)
+
+
+def _file_groups(parts: Iterable[tuple[int, _Maker]], itemsize: int, limit: int) -> list[list[_Maker]]:
+    groups: list[list[_Maker]] = [[]]
     group_bytes = 0
-    for name, parts in table.items():
-        size = _num_values(parts, shapes) * itemsize
+    for num_values, make in parts:
+        size = num_values * itemsize
         if groups[-1] and group_bytes + size > limit:
             groups.append([])
             group_bytes = 0
-        groups[-1].append(name)
+        groups[-1].append(make)
         group_bytes += size
     return groups
 

@@ -37,10 +37,12 @@ from tokenmill.models.huggingface.layer_sizes import read_layer_sizes, write_lay
 from tokenmill.models.huggingface.tensor_names import TensorPart
 from tokenmill.models.huggingface.value_types import check_types, reading_values
 from tokenmill.models.layers.mamba import MambaConfig
+from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.transformer_config import TransformerConfig
 
 __all__ = ["read_config", "tensor_table", "without_training", "write_config"]
 
+THROUGH_TRANSFORMERS = "let transformers run the model: add #implementation=transformers to its path or name"
 _MAMBA_NEUTRAL = {"hidden_act": "silu", "use_bias": False, "use_conv_bias": True}
 _NULL_IS_OFF = ("attn_logit_softcapping", "final_logit_softcapping")
 """Keys for which null means off, while a missing key means the family's default."""
@@ -65,8 +67,7 @@ def read_config(theirs: Mapping[str, Any], *, where: str) -> tuple[TransformerCo
             where=where,
             expected=", ".join(FAMILIES),
             got=str(name),
-            fix="choose a model of a family in docs/model-families.md; to evaluate this one, serve it with "
-            "another program and give its endpoint (docs/evaluation.md)",
+            fix=THROUGH_TRANSFORMERS,
         )
     family = FAMILIES[str(name)]
     theirs = _with_llama_keys(theirs, family)
@@ -79,6 +80,7 @@ def read_config(theirs: Mapping[str, Any], *, where: str) -> tuple[TransformerCo
                 where=f"{where}, {key}",
                 expected=str(value),
                 got=str(theirs[key]),
+                fix=THROUGH_TRANSFORMERS,
             )
     with reading_values(where):
         check_types(theirs, family, where)
@@ -168,6 +170,15 @@ def write_config(config: TransformerConfig, *, seq_len: int, dtype: str) -> dict
     Raises:
         FormatError: no family has the model's options, or transformers would refuse its sizes.
     """
+    if config.transformers is not None:
+        return dict(load_with_torch("whole.published_files").describe_export(config, dtype))
+    if config.module is not None:
+        raise FormatError(
+            "a Hugging Face folder cannot express a custom module",
+            where="format",
+            got=config.module["kind"],
+            fix="use the checkpoint itself, with tokenmill generate or tokenmill serve",
+        )
     # This is not part of family_of, which reading needs too: folders with such sizes can be imported.
     if config.mamba is not None and config.mamba.inner_size % config.hidden_size:
         raise FormatError(
@@ -295,5 +306,8 @@ def without_training(config: TransformerConfig) -> TransformerConfig:
 
 
 def tensor_table(config: TransformerConfig) -> dict[str, tuple[TensorPart, ...]]:
-    """HF tensor name -> the parameters it holds, in order."""
+    """HF tensor name -> the parameters it holds, in order; of a whole model, by the paths in its module."""
+    if config.is_whole:
+        paths = load_with_torch("whole.tensors").list_paths(config)
+        return {each[0]: (TensorPart(name=name),) for name, each in paths.items()}
     return tensor_names.tensor_table(config, FAMILIES[family_of(config)])

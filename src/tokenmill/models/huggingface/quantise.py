@@ -46,6 +46,13 @@ def is_packed(name: str, shape: tuple[int, ...]) -> bool:
 
 def check_packable(config: TransformerConfig) -> None:
     """Raise FormatError for a model that other libraries cannot load quantised."""
+    if config.is_whole:
+        raise FormatError(
+            "a model that cannot be packed into a folder",
+            where="model",
+            expected="one of a family in docs/model-families.md",
+            fix="export it with dtype bfloat16, and quantize it with the program that serves it",
+        )
     if config.num_input_parameters:  # GPT-2 stores matrices transposed, Gemma 4 has one outside its blocks
         raise FormatError(
             "a model that cannot be packed into a folder",

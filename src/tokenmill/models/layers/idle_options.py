@@ -32,7 +32,7 @@ def describe_idle_options(config: TransformerConfig, written: Collection[str] | 
         config: the model.
         written: the options that the user has set, unlike those of a preset or a checkpoint; None: all.
     """
-    if any(config.attends(layer) for layer in range(config.num_layers)):
+    if config.is_whole or any(config.attends(layer) for layer in range(config.num_layers)):
         return ()
     idle = {
         field.name

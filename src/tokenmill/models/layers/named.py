@@ -5,20 +5,23 @@ looked up when it is needed. Its module is imported only if the user has allowed
 derive from the protocol, so that a checkpoint cannot call anything else in a module that is already loaded.
 """
 
+import contextlib
 import functools
 import inspect
 import json
 import sys
+import typing
 from collections.abc import Mapping
 from typing import Any, cast
 
 from tokenmill.allowed_code import is_allowed
 from tokenmill.checkpoint_index import LAYER_CODE_KEY, State
 from tokenmill.code_digests import class_digests, module_digests
-from tokenmill.custom import check_fields, import_custom, source_of
+from tokenmill.custom import check_fields, import_custom, name_of, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers.protocol import FeedForward, Layer, Mixer, Norm
-from tokenmill.values import Place, build, plain
+from tokenmill.models.whole.kinds import OwnModule
+from tokenmill.values import Place, build, check_value, plain, unknown
 
 __all__ = [
     "BASES",
@@ -30,8 +33,15 @@ __all__ = [
     "layer_code",
 ]
 
-BASES: Mapping[str, type[Layer]] = {"mixer": Mixer, "feed_forward": FeedForward, "norm": Norm}
-"""Field of a model's config -> the base of the classes that it may name."""
+BASES: Mapping[str, type[Layer]] = {
+    "mixer": Mixer,
+    "feed_forward": FeedForward,
+    "norm": Norm,
+    "module": OwnModule,
+}
+"""Field of a model's config -> the base of the classes that it may name; ``module`` names an nn.Module."""
+_MODULE_BASE = "torch.nn.modules.module.Module"
+"""Compared by name, so that this file needs no torch."""
 
 
 class NamedLayer(dict[str, Any]):
@@ -108,6 +118,9 @@ def _build_cached(cls: type[Layer], field: str, values: str) -> Layer:
 
 
 def _build(cls: type[Layer], values: Mapping[str, Any], place: Place) -> Layer:
+    if _MODULE_BASE in map(name_of, cls.__mro__):
+        given = {key: value for key, value in values.items() if key != "kind"}
+        return OwnModule(cls=cls, options=json.dumps(plain(module_options(cls, given, place))))
     where = f"{place}, {source_of(cls)}"
     options = [name for name, hint in inspect.get_annotations(cls).items() if "ClassVar" not in str(hint)]
     if options and "__dataclass_fields__" not in vars(cls):
@@ -127,11 +140,43 @@ def _build(cls: type[Layer], values: Mapping[str, Any], place: Place) -> Layer:
     return layer
 
 
+def module_options(cls: type[Any], given: Mapping[str, Any], place: Place | None = None) -> dict[str, Any]:
+    """Return the arguments after the config for the constructor of a whole model, with its plain defaults.
+
+    Raises:
+        ConfigError: an option is unknown, missing, or not of the annotated type.
+    """
+    place = place or Place("model", ("module",))
+    arguments = list(inspect.signature(cls).parameters.values())[1:]
+    known = {each.name: each for each in arguments if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)}
+    for name in given.keys() - known.keys():
+        raise unknown(f"option of {name_of(cls)}", name, known, str(place.at(name)))
+    hints: dict[str, Any] = {}
+    with contextlib.suppress(NameError):  # some are imported only for type checkers
+        hints = typing.get_type_hints(cls.__init__)
+    options = {}
+    for name, argument in known.items():
+        if name in given:
+            options[name] = check_value(hints.get(name, Any), given[name], place.at(name))
+        elif argument.default is argument.empty:
+            raise ConfigError(f"the option {name!r} of {name_of(cls)} is missing", where=str(place))
+        elif isinstance(argument.default, bool | int | float | str):
+            options[name] = check_value(hints.get(name, Any), argument.default, place.at(name))
+    return options
+
+
+def describe_layer(layer: Layer) -> dict[str, Any]:
+    """Return the options of a custom layer or module as plain values, with their defaults."""
+    options: dict[str, Any] = json.loads(layer.options) if isinstance(layer, OwnModule) else plain(layer)
+    return options
+
+
 def _find_class(field: str, name: str, where: str) -> type[Layer]:
     module, _, attribute = name.rpartition(".")
     # Not getattr, with which a lazy package would import what it is asked for.
     cls = getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
-    if cls is None and not is_allowed(module):
+    # Any library has subclasses of nn.Module, so being one does not show that a class is meant for this.
+    if (cls is None or field == "module") and not is_allowed(module):
         raise ConfigError(
             f"the model needs the class {name}, whose code you have not allowed",
             where=where,
@@ -141,7 +186,14 @@ def _find_class(field: str, name: str, where: str) -> type[Layer]:
         )
     cls = cls or import_custom(name, "class", where, is_block=False)
     base = BASES[field]
-    if not (isinstance(cls, type) and issubclass(cls, base)):
+    if field == "module":
+        if not isinstance(cls, type) or _MODULE_BASE not in map(name_of, cls.__mro__):
+            raise ConfigError(
+                f"{name} is not an nn.Module",
+                where=f"{where}, {source_of(cls)}",
+                expected="a subclass of torch.nn.Module whose constructor takes the model's config",
+            )
+    elif not (isinstance(cls, type) and issubclass(cls, base)):
         raise ConfigError(
             f"{name} is not a {base.__name__}",
             where=f"{where}, {source_of(cls)}",

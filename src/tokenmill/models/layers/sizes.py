@@ -141,3 +141,5 @@ class ForwardCosts:
     """Bytes of the outputs of matmuls, which selective recomputation keeps."""
     largest: int
     """Elements of the largest activation."""
+    inputs: int = 0
+    """Bytes of the input of a whole model's block, which full recomputation keeps."""

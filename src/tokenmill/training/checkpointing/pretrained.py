@@ -92,6 +92,8 @@ class ModelImportConfig:
     """Dtype of the checkpoint's weights; those that need more precision stay in float32."""
     shard_bytes: int = 2_000_000_000
     """Bytes of weights per checkpoint file; this much is held in memory."""
+    implementation: Literal["auto", "tokenmill", "transformers"] = added("auto")
+    """The code that runs the model. auto: tokenmill's own for its families, and transformers for any other."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -148,7 +150,9 @@ def run_import(config: ModelImportConfig, task: Task) -> None:
         InputError: the input is not a model, or a file is missing.
         FormatError: the model is damaged or of an unknown family.
     """
-    model, tokenizer = _open(task)
+    model, tokenizer = _open_pieces(task.inputs("model"), implementation=config.implementation)
+    if model.config.transformers is not None:
+        task.log.info("%s", model.config.transformers.describe())
     publish_weights(task, *_imported(model, tokenizer, config.dtype), shard_bytes=config.shard_bytes)
     for name, data in files_of(tokenizer).items():
         with task.output(f"tokenizer/{name}") as file:
@@ -178,7 +182,7 @@ def _imported(
     state = State(step=0, consumed_tokens=0, model=asdict(model.config), extra=extra)
     exact, dtype = exact_names_of(model.config), getattr(torch, dtype_name)
     weights = (
-        (f"model.{name}", value.to(torch.float32 if name in exact else dtype))
+        (f"model.{name}", value.to(torch.float32 if name in exact else dtype) if value.is_floating_point() else value.long())
         for name, value in model.tensors()
     )
     return weights, state
@@ -189,12 +193,9 @@ def files_of(tokenizer: Tokenizer | None) -> dict[str, bytes]:
     return {} if tokenizer is None else {TOKENIZER_NAME: tokenizer.data, **tokenizer.companions()}
 
 
-def _open(task: Task) -> tuple[_Model, Tokenizer | None]:
-    """The model of the input, and its tokenizer."""
-    return _open_pieces(task.inputs("model"))
-
-
-def _open_pieces(pieces: Sequence[Piece], given: Tokenizer | None = None) -> tuple[_Model, Tokenizer | None]:
+def _open_pieces(
+    pieces: Sequence[Piece], given: Tokenizer | None = None, implementation: str = "auto"
+) -> tuple[_Model, Tokenizer | None]:
     stored = find_model({piece.url: piece.url for piece in pieces})
     if stored is None or stored.kind == "checkpoint":
         raise InputError(
@@ -205,7 +206,7 @@ def _open_pieces(pieces: Sequence[Piece], given: Tokenizer | None = None) -> tup
         )
     if stored.kind == "huggingface":
         tokenizer = given or load_own_tokenizer(stored)
-        return HfModel(stored.folder_url), tokenizer
+        return HfModel(stored.folder_url, implementation), tokenizer
     stored.check_single()
     model = GgufModel(stored.url)
     return model, given or load_gguf_tokenizer(model.metadata, stored.files, where=stored.url)
@@ -362,7 +363,7 @@ def _exact_dtype(opened: Checkpoint, sizes: TransformerConfig) -> str:
     """Return bfloat16 if it holds every weight or its master, except the few that stay in float32 anyway."""
     for name in sorted(shapes_of(sizes).keys() - exact_names_of(sizes)):
         stored = exact_name(opened, f"model.{name}")
-        if stored in opened.names and opened.dtype(stored) != torch.bfloat16:
+        if stored in opened.names and opened.dtype(stored) not in (torch.bfloat16, torch.int64):
             weight = opened.read(stored)
             if not torch.equal(weight, weight.bfloat16().to(weight.dtype)):
                 return "float32"
@@ -375,7 +376,8 @@ def _with_rounding(done: ExportedModel, opened: Checkpoint, folder: str, option:
     if not change or done.dtype in ("float32", "gptq"):  # GPTQ's own job has rounded, and reports its error
         return done
     is_gguf = CONFIG_NAME not in done.names
-    written: _Model = GgufModel(storage.join(folder, done.names[0])) if is_gguf else HfModel(folder)
+    implementation = "transformers" if opened.state.model.get("transformers") else "auto"
+    written: _Model = GgufModel(storage.join(folder, done.names[0])) if is_gguf else HfModel(folder, implementation)
     read = fold_mup_factors(
         TransformerConfig(**opened.state.model), lambda name: opened.read(f"model.{name}")
     )

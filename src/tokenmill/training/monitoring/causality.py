@@ -41,7 +41,7 @@ _MAX_PROBES = 128
 
 def has_custom_code(model: TransformerConfig) -> bool:
     """Return whether a model runs code whose causality tokenmill's own tests do not cover."""
-    return bool(model.custom_layers)
+    return model.is_whole or bool(model.custom_layers)
 
 
 def check_causality(config: TrainerConfig, step: int, learner: Learner, loader: Loader) -> None:

@@ -11,7 +11,9 @@ sequences. Its input is gathered once and saved in full. Sequence parallelism sh
 from dataclasses import dataclass
 
 from tokenmill.models.layers.sizes import LocalMicrobatch, SavedBytes, gated_bytes, norm_bytes
+from tokenmill.models.parameter_shapes import block_pieces
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.whole.kinds import OUTSIDE_BLOCKS, TracedBlock
 from tokenmill.training.parallel_config import Recompute
 
 __all__ = ["BlockBytes", "HeadBytes", "LocalMicrobatch", "block_bytes", "table_bytes", "working_bytes"]
@@ -37,6 +39,8 @@ def block_bytes(
     config: TransformerConfig, layer: int, load: LocalMicrobatch, recompute: Recompute
 ) -> BlockBytes:
     """Return the saved and recomputed bytes of a block."""
+    if config.is_whole:
+        return _traced_block_bytes(config, layer, load, recompute)
     config = config.of_layer(layer)
     mixer = config.mixer_of(layer).saved_bytes(config, load)
     norms = _stream_norm(config, load)
@@ -55,6 +59,16 @@ def block_bytes(
     if config.has_experts(layer):  # the int64 permutations of the dispatch are not recomputed
         kept += expert_rows(config, load, 1) * (32 if load.mesh.ep > 1 else 16)
     return BlockBytes(kept=kept, again=max(0, parts.whole - input_bytes))
+
+
+def _traced_block_bytes(
+    config: TransformerConfig, layer: int, load: LocalMicrobatch, recompute: Recompute
+) -> BlockBytes:
+    costs = TracedBlock(layer=layer).measure_load(config, load)
+    if recompute == "none":
+        return BlockBytes(kept=costs.saved, again=0)
+    kept = costs.inputs + (costs.products if recompute == "selective" else 0)
+    return BlockBytes(kept=kept, again=costs.saved)
 
 
 def _recomputed_in_parts(
@@ -90,7 +104,9 @@ def _extras(config: TransformerConfig, layer: int, load: LocalMicrobatch) -> Sav
 
 
 def table_bytes(config: TransformerConfig, load: LocalMicrobatch) -> int:
-    """Return the bytes of the RoPE tables that the blocks of a chunk share."""
+    """Return the bytes of the RoPE tables of a chunk; of a whole model, all that it saves outside blocks."""
+    if config.is_whole:
+        return TracedBlock(layer=OUTSIDE_BLOCKS).measure_load(config, load).saved
     width = (config.full_head_dim or config.head_dim) + (
         config.head_dim if config.window_rope_theta > 0 else 0
     )
@@ -157,6 +173,10 @@ def head_bytes(config: TransformerConfig, load: LocalMicrobatch, *, is_direct: b
 def working_bytes(config: TransformerConfig, layer: int, load: LocalMicrobatch) -> int:
     """Return the bytes of the temporary gradients of a block's widest activations and largest matrix."""
     hidden = config.hidden_size
+    if config.is_whole:
+        largest = max((each.size for each in block_pieces(config, layer, tp=1, ep=1)), default=0)
+        gradients = config.mixer_of(layer).gradient_bytes(config, load)
+        return gradients + load.short * (2 * load.tokens * hidden + largest)
     config = config.of_layer(layer)
     tp = load.mesh.tp
     widths = [each.activation_width(config) // tp for each in config.all_layers]
@@ -175,6 +195,8 @@ def working_bytes(config: TransformerConfig, layer: int, load: LocalMicrobatch) 
 
 
 def _stream_norm(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
+    if config.is_whole:  # ``table_bytes`` counts it
+        return SavedBytes()
     if norm := config.find_layer("norm"):
         return norm.saved_bytes(config, load)
     return norm_bytes(config.hidden_size, load.stream, load)

@@ -146,13 +146,14 @@ def check_training(
 
 def _check_custom_layers(config: TrainerConfig, model: TransformerConfig) -> tuple[str, ...]:
     """Refuse custom layers that fail on the CPU or cannot mask documents, and return warnings."""
-    if not model.named_layers:
+    if not model.named_layers and not model.is_whole:
         return ()
-    from tokenmill.models.layers.trial import try_layers  # deferred: it imports torch
+    from tokenmill.models.layers.trial import try_layers  # deferred: they import torch
+    from tokenmill.models.whole.trial import try_whole_model
 
     if config.mask_documents and model.recurrent is not None:
         model.recurrent.require("masks_documents")
-    return try_layers(model, config.seq_len)
+    return (try_whole_model if model.is_whole else try_layers)(model, config.seq_len)
 
 
 def _check_classes(config: TrainerConfig, vocab_size: int, job: str) -> tuple[str, ...]:

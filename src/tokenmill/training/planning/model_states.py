@@ -15,6 +15,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 from tokenmill.models.dtypes import Dtype, bytes_of, exact_bytes
+from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.parameter_shapes import ParameterShard, block_pieces, end_pieces, is_hidden_matrix
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
@@ -112,6 +113,9 @@ def count_states(config: TransformerConfig, chunk: Chunk, mesh: Mesh, options: S
     ranks = (RankOf(size, rank % size), RankOf(expert_size, rank // mesh.ep % expert_size))
     ends = tuple(end_pieces(config, tp=mesh.tp, has_embedding=chunk.has_embedding, has_head=chunk.has_head))
     total = _count_pieces(ends, options, ranks)
+    if config.is_whole and chunk.has_embedding:
+        kept = load_with_torch("whole.trace").list_shapes(config).num_kept * bytes_of(options.dtype)
+        total += ModelStates(parameters=kept, gradients=0, optimizer=0)
     for pieces, count in _blocks(config, chunk, mesh):
         total += count * _count_pieces(pieces, options, ranks)
     return total
@@ -201,6 +205,15 @@ def unit_bytes(
         sum(piece.size for piece in pieces if num_gpus and has_own_bucket(piece.shape, num_gpus))
         for pieces, _ in _blocks(config, chunk, mesh)
     )
+    if config.is_whole:  # all that is outside its blocks stays gathered, and waits with its gradients
+        ends = sum(each.size for each in end_pieces(config, tp=1, has_embedding=True, has_head=chunk.has_head))
+        waiting = gathered * ends + found * (ends - embedding - head) + sent * head
+        return UnitBytes(
+            forward=gathered * (ends + 2 * block),
+            loss=gathered * (ends + block),
+            blocks=waiting + (2 * gathered + found + sent) * block + (sent - found) * direct,
+            ends=waiting + (found + sent) * embedding,
+        )
     is_table_direct = num_gpus and has_own_bucket((table // config.hidden_size, config.hidden_size), num_gpus)
     # Any other unit is copied out of the buffer that it arrives in.
     with_table = max(embedding, head) * (1 if is_table_direct else 2)
@@ -224,7 +237,7 @@ def _blocks(
 
 @functools.lru_cache(maxsize=4096)
 def _block_pieces(
-    config: TransformerConfig, mesh: Mesh, kind: tuple[bool, ...]
+    config: TransformerConfig, mesh: Mesh, kind: tuple[int, ...]
 ) -> tuple[ParameterShard, ...]:
     """Return the parameters of a block of one ``block_kind``; all such blocks are identical."""
     first = next(layer for layer in range(config.num_layers) if config.block_kind(layer) == kind)

@@ -1,0 +1,73 @@
+"""tokenmill's attention as a whole model gets it, in the argument ``attend`` of its ``forward``.
+
+Shape letters: B batch, S positions, N query heads, KVH KV heads, D head_dim, E width of a value.
+"""
+
+import math
+
+from torch import Tensor
+from torch.nn import functional
+
+from tokenmill.kernels.attention import ScoreOptions
+from tokenmill.models.attention import Attend, KVCache
+
+__all__: list[str] = []
+
+
+class PassAttention:
+    """Causal attention within each text of one forward pass, over the KV cache if there is one.
+
+    The n-th call of a pass has the n-th layer of the cache, so a block that runs twice has two.
+
+    Args:
+        attend: the attention functions without and with the sliding window.
+        cache: keys and values of earlier passes.
+
+    Attributes:
+        shapes: for each call so far, its KV heads and their width.
+    """
+
+    def __init__(self, attend: tuple[Attend, Attend], cache: KVCache | None = None) -> None:
+        self._attend = attend
+        self._cache = cache
+        self.shapes: list[tuple[int, int]] = []
+
+    def __call__(
+        self,
+        query: Tensor,
+        key: Tensor,
+        value: Tensor,
+        *,
+        scale: float | None = None,
+        has_window: bool = False,
+        options: ScoreOptions | None = None,
+    ) -> Tensor:
+        """Return the mixed values [B, N, S, E].
+
+        Args:
+            query: [B, N, S, D].
+            key: [B, KVH, S, D].
+            value: [B, KVH, S, E].
+            scale: factor of the scores; None: 1 / √D.
+            has_window: attend only within the model's ``sliding_window``.
+            options: soft cap and sinks.
+        """
+        value_width = value.shape[-1]
+        width = max(query.shape[-1], value_width)
+        factor = (query.shape[-1] ** -0.5 if scale is None else float(scale)) * math.sqrt(width)
+        if not math.isclose(factor, 1):
+            query = query * factor
+        query, key, value = (_widen(each.to(value.dtype), width) for each in (query, key, value))
+        if self._cache is not None:
+            key, value = self._cache.update(len(self.shapes), key, value)
+        self.shapes.append((key.shape[1], width))
+        more = {} if options is None else {"options": options}
+        mixed = self._attend[int(has_window)](query, key, value, **more)
+        return mixed if value_width == width else mixed[..., :value_width]
+
+
+def _widen(heads: Tensor, width: int) -> Tensor:
+    """Pad heads with zeros, since the kernels take one width for keys and values, and make them dense."""
+    if heads.shape[-1] < width:
+        return functional.pad(heads, (0, width - heads.shape[-1]))
+    return heads if heads.stride(-1) == 1 else heads.contiguous()

@@ -1,0 +1,157 @@
+"""The library transformers, set up so that it fetches nothing, and the classes that it has for a config."""
+
+import atexit
+import functools
+import hashlib
+import importlib
+import inspect
+import json
+import re
+import shutil
+import sys
+import tempfile
+import types
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+
+from tokenmill.allowed_code import is_allowed
+from tokenmill.environment import set_defaults, user_variable
+from tokenmill.errors import ConfigError, FormatError, MissingExtraError
+from tokenmill.installer import install_hint
+from tokenmill.models.whole.kinds import remote_module
+
+__all__: list[str] = []
+
+_HUB_KERNELS = "USE_HUB_KERNELS"
+_AUTO_CLASSES = ("AutoModelForCausalLM", "AutoModelForImageTextToText")
+
+
+@functools.cache
+def import_transformers() -> Any:
+    """Import transformers; unless the user's environment asks for it, it takes no kernels from the Hub.
+
+    Raises:
+        MissingExtraError: it is not installed.
+    """
+    set_defaults({_HUB_KERNELS: "NO"})
+    try:
+        import transformers
+    except ImportError as error:
+        purpose = "a model of a family that is not in docs/model-families.md"
+        raise MissingExtraError.of("transformers", "transformers", purpose) from error
+    # Earlier releases read the variable only once, and the program may have imported them already.
+    kernels = sys.modules.get("transformers.integrations.hub_kernels")
+    if kernels is not None and vars(kernels).get("_kernels_enabled") is True and not user_variable(_HUB_KERNELS):
+        vars(kernels)["_kernels_enabled"] = False
+    return transformers
+
+
+def is_known(content: Mapping[str, Any]) -> bool:
+    """Return whether the installed transformers has the family of a ``config.json``."""
+    return str(content.get("model_type")) in import_transformers().CONFIG_MAPPING
+
+
+def find_classes(content: Mapping[str, Any], code: str) -> tuple[Any, Any]:
+    """Return the classes of a config and of its causal language model; ``code`` is its remote code, if any.
+
+    Raises:
+        FormatError: transformers has no such model.
+        ConfigError: the remote code is not allowed.
+    """
+    if code:
+        return _find_remote_classes(content, code)
+    transformers = import_transformers()
+    name = str(content.get("model_type"))
+    if not is_known(content):
+        raise FormatError(
+            "a model of an unknown family",
+            where="config.json, model_type",
+            expected=f"a family of docs/model-families.md or of transformers {transformers.__version__}",
+            got=name,
+            fix=f"if a later release of transformers has it: {install_hint('--upgrade transformers')}; to "
+            "evaluate it, you can also serve it with another program and give its endpoint",
+        )
+    config_class = transformers.CONFIG_MAPPING[name]
+    mappings = (transformers.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, transformers.MODEL_FOR_CAUSAL_LM_MAPPING)
+    found = [mapping[config_class] for mapping in mappings if config_class in mapping]
+    stated = content.get("architectures") or [None]
+    if not found or content.get("is_encoder_decoder") or str(stated[0]).endswith("Classification"):
+        raise FormatError(
+            "not a causal language model",
+            where="config.json",
+            expected="a decoder that AutoModelForCausalLM or AutoModelForImageTextToText loads",
+            got=str(stated[0] or name),
+            fix="take a model that generates text; a reward function can call any other one",
+        )
+    return config_class, next((each for each in found if each.__name__ == stated[0]), found[0])
+
+
+def check_remote_allowed(content: Mapping[str, Any], where: str) -> None:
+    """Raise ConfigError unless the user has allowed a model's remote code."""
+    if not is_allowed(module := remote_module(content)):
+        raise ConfigError(
+            f"the model {content.get('model_type')} needs the remote code in its folder, which you have not allowed",
+            where=where,
+            expected="permission to run that code, as trust_remote_code gives it in transformers",
+            fix=f"if you trust it: --allow-module {module}; in a recipe, allow_modules: [{module}] in a job; "
+            f"in Python, allow_modules=[{module!r}]",
+        )
+
+
+def _find_remote_classes(content: Mapping[str, Any], code: str) -> tuple[Any, Any]:
+    check_remote_allowed(content, "the model's config.json, auto_map")
+    import_transformers()
+    named = content["auto_map"]
+    references = [named.get("AutoConfig"), next((named[key] for key in _AUTO_CLASSES if key in named), None)]
+    if not all(isinstance(each, str) and re.fullmatch(r"\w+\.\w+", each) for each in references):
+        raise FormatError(
+            "the remote code of a model is not in its own folder, or has no causal language model",
+            where="config.json, auto_map",
+            expected="AutoConfig and AutoModelForCausalLM as FILE.CLASS",
+            got=json.dumps(named),
+            fix="copy the *.py files into the model's folder, and remove OWNER/NAME-- from auto_map",
+        )
+    package = _install_code(remote_module(content), code)
+    pairs = (str(each).split(".") for each in references)
+    config_class, model_class = (getattr(importlib.import_module(f"{package}.{a}"), b) for a, b in pairs)
+    return config_class, model_class
+
+
+@functools.cache
+def _install_code(parent: str, code: str) -> str:
+    """Write remote code into a folder of this process, and return the name of a package that has it."""
+    folder = Path(tempfile.mkdtemp(prefix="tokenmill-remote-code-"))
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    for name, text in json.loads(code).items():
+        (folder / Path(name).name).write_text(text, encoding="utf-8")
+    package = types.ModuleType(f"{parent}_{hashlib.sha256(code.encode()).hexdigest()[:12]}".replace(".", "_"))
+    package.__path__ = [str(folder)]
+    sys.modules[package.__name__] = package
+    return package.__name__
+
+
+def keep_cpu_fallbacks(model: nn.Module) -> None:
+    """Let a model run on a CPU although a package of GPU kernels, such as fla or mamba_ssm, is installed.
+
+    transformers calls such kernels whenever they can be imported, whatever the device. Plans run on a CPU.
+    """
+    for name in {type(module).__module__ for module in model.modules()}:
+        names = vars(sys.modules[name]) if name.startswith("transformers.models.") else {}
+        for key, function in list(names.items()):
+            if inspect.isfunction(function) and "is_new_implementation" in function.__code__.co_freevars:
+                names[key] = _by_device(function, inspect.unwrap(function))
+
+
+def _by_device(on_gpu: Callable[..., Any], on_cpu: Callable[..., Any]) -> Callable[..., Any]:
+    accepted = inspect.signature(on_cpu).parameters
+
+    @functools.wraps(on_cpu)
+    def choose(*args: Any, **kwargs: Any) -> Any:
+        if any(isinstance(each, Tensor) and each.is_cuda for each in (*args, *kwargs.values())):
+            return on_gpu(*args, **kwargs)
+        return on_cpu(*args, **{key: value for key, value in kwargs.items() if key in accepted})
+
+    return choose

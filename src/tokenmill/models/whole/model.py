@@ -1,0 +1,360 @@
+"""A whole model behind the interface of ``Transformer``, so that all jobs and engines take it.
+
+    forward ──▶ the module's forward ──calls a block──▶ through(holder, x, call) ──▶ the block's own forward
+
+``through`` is where FSDP gathers a block and where it is recomputed. Shape letters as in ``transformer``.
+"""
+
+import contextvars
+import functools
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from tokenmill.custom import blaming
+from tokenmill.errors import ConfigError
+from tokenmill.kernels.attention import soft_capped
+from tokenmill.models.attention import Attend, ForwardContext, KVCache, WithinDocuments, times
+from tokenmill.models.parameters import fill_buffers, initialise
+from tokenmill.models.recurrent import RecurrentState, StateCache
+from tokenmill.models.rope import RopeTables
+from tokenmill.models.stage_boundary import StageBoundary
+from tokenmill.models.transformer import BlockWrapper, Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.whole.attention import PassAttention
+from tokenmill.models.whole.kinds import OwnModule, WholeKind, arguments_of
+from tokenmill.models.whole.own import Constructed, build_on_cpu
+from tokenmill.models.whole.tensors import EMBED, HEAD, Bindings, blocks_of, is_learnt, stored_shape
+from tokenmill.parallel.layout import Layout
+from tokenmill.parallel.parts import Chunk, vocabulary_part
+
+__all__: list[str] = []
+
+_BIAS_COLUMNS = 8
+"""Columns that carry a bias through the fused losses; matmuls on a GPU want a multiple of eight."""
+_NUMBER = "tokenmill_block_number"
+_BlockRunner = Callable[[int, Callable[..., Any], tuple[Any, ...], dict[str, Any]], Any]
+_runner: contextvars.ContextVar[_BlockRunner | None] = contextvars.ContextVar("block_runner", default=None)
+
+
+@dataclass(frozen=True, kw_only=True)
+class BlockCall(ForwardContext):
+    """The call of a block, whatever its arguments and results; it has no RoPE tables and no attention."""
+
+    run: Callable[[Tensor], Tensor] = field(repr=False)
+    """Runs the block with another first tensor, and returns its first tensor."""
+
+
+class _Block(nn.Module):
+    """Holds the tensors of a block, and stands for it towards a ``BlockWrapper``."""
+
+    def forward(self, x: Tensor, call: BlockCall) -> Tensor:
+        return call.run(x)
+
+
+class _Invocation:
+    """The arguments of a block's call, kept so that a recomputation gets them as they were.
+
+    Blocks may add to a list or a dict that later blocks read. Only the first run gets the originals.
+    """
+
+    def __init__(self, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self._forward = forward
+        self._keywords = list(kwargs)
+        self._first: list[Any] | None = [*args, *kwargs.values()]
+        self._again: list[Any] = _copy_containers(self._first) if torch.is_grad_enabled() else []
+        self._place = next((at for at, each in enumerate(self._first) if _is_activation(each)), None)
+        self.input = torch.empty(0) if self._place is None else self._first[self._place]
+        self.results: list[Any] = []
+
+    def __call__(self, x: Tensor) -> Tensor:
+        is_first = self._first is not None
+        values = self._first if self._first is not None else _copy_containers(self._again)
+        self._first = None
+        if self._place is not None:
+            values[self._place] = x
+        split = len(values) - len(self._keywords)
+        result = self._forward(*values[:split], **dict(zip(self._keywords, values[split:], strict=True)))
+        if is_first:
+            self.results.append(result)
+        parts = result if isinstance(result, tuple | list) else [result]
+        return next(filter(_is_activation, parts), x)
+
+
+def _is_activation(value: object) -> bool:
+    return isinstance(value, Tensor) and value.is_floating_point()
+
+
+def _copy_containers(value: Any) -> Any:
+    if type(value) in (list, tuple):
+        return type(value)(map(_copy_containers, value))
+    if type(value) is dict:
+        return {key: _copy_containers(each) for key, each in value.items()}
+    return value
+
+
+@functools.cache
+def _intercepted(cls: type[nn.Module]) -> type[nn.Module]:
+    """Return a subclass whose calls go to the present runner. A patched method would be a reference cycle."""
+
+    @functools.wraps(cls.forward)
+    def forward(self: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        if (runner := _runner.get()) is None:
+            return cls.forward(self, *args, **kwargs)
+        token = _runner.set(None)  # a block that calls another one is one unit with it
+        try:
+            return runner(vars(self)[_NUMBER], functools.partial(cls.forward, self), args, kwargs)
+        finally:
+            _runner.reset(token)
+
+    return type(cls.__name__, (cls,), {"forward": forward, "__module__": cls.__module__})
+
+
+def call_module(
+    kind: WholeKind, module: nn.Module, ids: Tensor, during: str = "forward", **offered: Any
+) -> tuple[Tensor, Mapping[str, Tensor]]:
+    """Return the hidden states and the own losses of a module, which gets those options that it takes.
+
+    Raises:
+        TokenmillError: its code raised an error, or it returned something else.
+    """
+    taken = arguments_of(type(module))
+    with blaming(kind.cls if isinstance(kind, OwnModule) else module.published, during):
+        result = module(ids, **{name: value for name, value in offered.items() if name in taken})
+    hidden, losses = result if isinstance(result, tuple) and len(result) == 2 else (result, {})
+    expected = (*ids.shape, cast("nn.Linear", module.head).in_features)
+    where = kind.source if isinstance(kind, OwnModule) else "config.json"
+    if not isinstance(hidden, Tensor) or hidden.shape != expected or not isinstance(losses, Mapping):
+        raise ConfigError(
+            f"{kind.title} does not return hidden states",
+            where=where,
+            expected=f"the input of its head, {list(expected)}, alone or with a dict of losses",
+            got=_describe(result),
+            fix="return the states before the head: tokenmill applies the head itself",
+        )
+    for name, loss in losses.items():
+        if not isinstance(loss, Tensor) or loss.dim() != 2 or len(loss) != len(ids):
+            raise ConfigError(
+                f"the loss {name!r} of {kind.title} is not a number for each position",
+                where=where,
+                expected=f"a tensor [{len(ids)}, positions]",
+                got=_describe(loss),
+                fix="take no mean or sum, as with reduction='none': the trainer does, over all ranks",
+            )
+    return hidden, losses
+
+
+def _describe(value: object) -> str:
+    if isinstance(value, tuple):
+        return ", ".join(map(_describe, value))
+    return f"a tensor {list(value.shape)}" if isinstance(value, Tensor) else f"a {type(value).__name__}"
+
+
+class WholeModel(Transformer):
+    """A custom module or a model of transformers; ``Transformer(config)`` gives it for such a config.
+
+    Attributes:
+        bindings: where the module has each tensor.
+
+    Raises:
+        ConfigError: the layout has more than data parallelism, or the module cannot be built.
+    """
+
+    def __init__(
+        self, config: TransformerConfig, layout: Layout | None = None, chunk: Chunk | None = None
+    ) -> None:
+        nn.Module.__init__(self)
+        assert config.whole is not None
+        self._kind = config.whole
+        self.config = config
+        self.layout = layout or Layout.alone()
+        self._kind.check_layout(tp=self.layout.tp.size, cp=self.layout.cp.size, pp=self.layout.pp.size)
+        self.chunk = Chunk.whole(config.num_layers)
+        self.tied = {}
+        self.boundary = StageBoundary(config, self.layout)
+        self._rows = vocabulary_part(config.vocab_size, self.layout.tp)
+        self._own_losses: Mapping[str, Tensor] = {}
+        device = torch.empty(0).device
+        with torch.device("meta"):
+            self._adopt(self._kind.build_whole(config), has_head=layout is not None or not config.tied_embeddings)
+        if device.type != "meta":
+            fill_buffers(self.to_empty(device=device), device)
+            initialise(self, seed=0)
+
+    def _adopt(self, module: nn.Module, *, has_head: bool) -> None:
+        self._module: nn.Module
+        vars(self)["_module"] = module  # not a child: the holders have its tensors
+        self.add_module("embed", nn.Module())
+        self.embed.sparse = False
+        self.layers = nn.ModuleDict({str(number): _Block() for number in range(self.config.num_layers)})
+        self.bindings = Bindings(self, module)
+        self.head = None
+        if has_head:
+            self._add_head()
+        head = module.head
+        places = ((name, place) for name, each in self.bindings.named.items() for place in each)
+        self._bias = next((name for name, at in places if at.owner is head and at.attribute == "bias"), "")
+        for number, block in enumerate(blocks_of(module)):
+            if _NUMBER not in vars(block):
+                vars(block)[_NUMBER] = number
+                block.__class__ = _intercepted(type(block))
+        if isinstance(self._kind, OwnModule):
+            self._keep_initial_values(self._kind)
+
+    def _keep_initial_values(self, kind: OwnModule) -> None:
+        """Let parameters start as the constructor sets them from the run's seed, and buffers from seed 0."""
+        for name, (place, *_) in self.bindings.named.items():
+            if name == HEAD and self.head is None:
+                continue
+            path, _, leaf = name.rpartition(".")
+            holder = vars(self.get_submodule(path))
+            if is_learnt(name, place.value):
+                source = self.tied.get(name, name)
+                draw = Constructed(kind, self.config, self.bindings.named[source][0].path, source)
+                holder.setdefault("draws", {})[leaf] = draw
+                continue
+            value = place.value
+            if value.is_meta:  # a frozen parameter
+                value = build_on_cpu(kind, self.config, 0).get_parameter(place.path).detach()
+            holder.setdefault("buffer_values", {})[leaf] = value.reshape(stored_shape(value))
+
+    def forward(
+        self,
+        inputs: Tensor,
+        *,
+        positions: Tensor | None = None,
+        mask: Tensor | None = None,
+        attend: Attend | tuple[Attend, Attend] | None = None,
+        cache: KVCache | None = None,
+        rope: tuple[RopeTables, RopeTables] | None = None,
+        through: BlockWrapper | None = None,
+    ) -> Tensor:
+        """Return the input of the output layer; arguments as for ``Transformer``, and ``rope`` is unused."""
+        self._bind(inputs.device)
+        token = _runner.set(functools.partial(self._run_block, through))
+        try:
+            if self._kind.takes_attention:
+                hidden = self._run_attending(inputs, positions, mask, attend, cache)
+            else:
+                hidden = self._run_rows(inputs, mask, attend, cache)
+        finally:
+            _runner.reset(token)
+        return times(hidden.to(self.embed.weight.dtype), self.config.output_factor)
+
+    def _bind(self, device: torch.device) -> None:
+        build_on_cpu.cache_clear()  # the initial values have been copied by now
+        table = self.embed.weight
+        if self.head is not None or self.config.tied_embeddings:
+            head = self.head_weight
+        else:  # a reward model has none
+            head = table.new_zeros(()).expand(self.config.vocab_size, self.config.hidden_size)
+        self.bindings.bind(head, device, table.dtype)
+        if isinstance(embedding := self.bindings.named[EMBED][0].owner, nn.Embedding):
+            embedding.sparse = self.embed.sparse
+        if self._module.training != self.training:
+            self._module.train(self.training)
+
+    def _run_attending(
+        self,
+        ids: Tensor,
+        positions: Tensor | None,
+        mask: Tensor | None,
+        attend: Attend | tuple[Attend, Attend] | None,
+        cache: KVCache | None,
+    ) -> Tensor:
+        if attend is None:
+            attend = self._attention_functions(positions, mask, is_cached=cache is not None)
+        if positions is None:
+            self.config.check_seq_len(ids.shape[1], where="seq_len", fix="use shorter sequences")
+            positions = torch.arange(ids.shape[1], device=ids.device)[None]
+        if self.config.learned_positions:  # callers check lengths; only padding and draft tokens go beyond
+            positions = positions.clamp(0, self.config.learned_positions - 1)
+        attention = PassAttention(attend if isinstance(attend, tuple) else (attend, attend), cache)
+        return self._call(ids, positions=positions.expand(len(ids), -1), attend=attention)
+
+    def _run_rows(self, ids: Tensor, mask: Tensor | None, attend: object, cache: KVCache | None) -> Tensor:
+        """Run rows that are padded on the right, or the new tokens of cached sequences, one after another."""
+        if isinstance(attend, WithinDocuments):
+            self._kind.require("masks_documents")
+        if mask is not None or not isinstance(cache, StateCache | None):
+            raise ConfigError(
+                f"{self._kind.title} supports neither an attention mask nor a plain KV cache",
+                where="forward",
+                fix="give each sequence a row of its own, padded on the right",
+            )
+        if cache is None:
+            return self._call(ids, positions=_count_positions(ids, 0))
+        sequences = cache.states(0, ids.shape[1])
+        pieces = torch.split(ids, [length for length, _ in sequences], dim=1)
+        pairs = zip(pieces, sequences, strict=True)
+        return torch.cat([self._continue(piece, state) for piece, (_, state) in pairs], dim=1)
+
+    def _continue(self, new: Tensor, state: RecurrentState) -> Tensor:
+        # The ids so far are a state of any causal model.
+        ids = torch.cat([state["tokenmill_ids"], new], dim=1) if state else new
+        if "state" in arguments_of(type(self._module)):
+            own = {name: value for name, value in state.items() if name != "tokenmill_ids"}
+            hidden = self._call(new, positions=_count_positions(new, ids.shape[1] - new.shape[1]), state=own)
+            state.clear()
+            state.update(own)
+        else:
+            hidden = self._call(ids, positions=_count_positions(ids, 0))[:, -new.shape[1] :]
+        state["tokenmill_ids"] = ids
+        return hidden
+
+    def _call(self, ids: Tensor, **options: Any) -> Tensor:
+        everyone = self.layout.everyone
+        during = f"forward on rank {everyone.rank}" if everyone.size > 1 else "forward"
+        hidden, self._own_losses = call_module(self._kind, self._module, ids, during, **options)
+        return hidden
+
+    def _run_block(
+        self,
+        through: BlockWrapper | None,
+        number: int,
+        forward: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> Any:
+        invocation = _Invocation(forward, args, kwargs)
+        nothing = (invocation.input.new_empty(0),) * 2
+        call = BlockCall(rope=cast("Any", (nothing, nothing)), attend=cast("Any", ()), run=invocation)
+        block = self.layers[str(number)]
+        if through is None:
+            block(invocation.input, call)
+        else:
+            through(block, invocation.input, call)
+        return invocation.results.pop()  # the graph refers to the invocation, which must not refer back
+
+    def take_own_losses(self) -> dict[str, Tensor]:
+        """Return the sum over all positions of each loss that the last pass gave beside its hidden states."""
+        losses, self._own_losses = self._own_losses, {}
+        exact = torch.promote_types(self.embed.weight.dtype, torch.float32)
+        return {name: losses[name].sum(dtype=exact) for name in sorted(losses)}
+
+    def head_operands(self, hidden: Tensor) -> tuple[Tensor, Tensor]:
+        """Return hidden states and a weight whose product is the logits; a bias is one more column."""
+        if not self._bias:
+            return hidden, self.head_weight
+        ones = hidden.new_ones(*hidden.shape[:-1], _BIAS_COLUMNS)
+        columns = functional.pad(self._head_bias()[:, None], (0, _BIAS_COLUMNS - 1))
+        return torch.cat([hidden, ones], dim=-1), torch.cat([self.head_weight, columns], dim=1)
+
+    def logits(self, hidden: Tensor) -> Tensor:
+        """Return the logits [..., V] of hidden states [..., H]."""
+        logits = functional.linear(hidden, self.head_weight, self._head_bias() if self._bias else None)
+        cap = self.config.logit_soft_cap
+        return soft_capped(logits, cap) if cap else logits
+
+    def _head_bias(self) -> Tensor:
+        path, _, leaf = self._bias.rpartition(".")
+        bias: Tensor = getattr(self.get_submodule(path), leaf)
+        return times(bias.to(self.embed.weight.dtype), self.config.output_factor)
+
+
+def _count_positions(ids: Tensor, start: int) -> Tensor:
+    return torch.arange(start, start + ids.shape[1], device=ids.device).expand(len(ids), -1)

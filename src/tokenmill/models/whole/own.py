@@ -1,0 +1,109 @@
+"""Building a custom ``nn.Module`` as a whole model.
+
+Models are built on the meta device, where a constructor's initial values are lost. To get them, the whole
+module is built once more on the CPU, from a seed that depends on the run's seed alone.
+"""
+
+import contextlib
+import functools
+import json
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
+
+from tokenmill.custom import blaming
+from tokenmill.errors import ConfigError
+from tokenmill.models.layers.named import module_options
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.whole.kinds import OwnModule
+from tokenmill.parallel.parts import Shape
+
+__all__: list[str] = []
+
+
+def build_on_meta(kind: OwnModule, config: TransformerConfig) -> nn.Module:
+    """Build a module whose parameters take no memory, and whose buffers have the values of seed 0.
+
+    Raises:
+        ConfigError: the constructor fails, or the module lacks a part.
+    """
+    module = None
+    # A constructor may read the values of its parameters. A real fault shows again on the CPU.
+    with register_module_parameter_registration_hook(_move_to_meta), contextlib.suppress(ConfigError):
+        module = _construct(kind, config, seed=0)
+    if module is None:
+        module = _construct(kind, config, seed=0)
+    _check_parts(kind, config, module)
+    return module
+
+
+def _move_to_meta(module: nn.Module, name: str, value: nn.Parameter) -> nn.Parameter | None:
+    if value.is_meta:  # it is being tied, and must stay the same object
+        return None
+    # The same parameter may be registered again, by code that has kept the original.
+    if not hasattr(value, "on_meta"):
+        vars(value)["on_meta"] = nn.Parameter(value.detach().to("meta"), value.requires_grad)
+    on_meta: nn.Parameter = vars(value)["on_meta"]
+    return on_meta
+
+
+def _construct(kind: OwnModule, config: TransformerConfig, *, seed: int) -> nn.Module:
+    options = module_options(kind.cls, json.loads(kind.options))
+    with torch.random.fork_rng(devices=[]), torch.device("cpu"), torch.inference_mode(mode=False):
+        torch.default_generator.manual_seed(seed)
+        with blaming(kind.cls, "its constructor", ConfigError):
+            module: nn.Module = kind.cls(config, **options)
+    return module
+
+
+def _check_parts(kind: OwnModule, config: TransformerConfig, module: nn.Module) -> None:
+    def refuse(name: str, expected: str, got: str, fix: str) -> ConfigError:
+        what = f"{kind.title} needs `self.{name}` as in docs/any-model.md"
+        return ConfigError(what, where=kind.source, expected=expected, got=got, fix=fix)
+
+    embed = getattr(module, "embed", None)
+    table = getattr(embed, "weight", None)
+    if not isinstance(table, nn.Parameter) or table.dim() != 2 or len(table) != config.vocab_size:
+        fix = "self.embed = nn.Embedding(config.vocab_size, config.hidden_size)"
+        raise refuse("embed", f"a module whose weight has {config.vocab_size} rows", _describe(embed), fix)
+    head = getattr(module, "head", None)
+    if type(head) is not nn.Linear or head.weight.shape != (config.vocab_size, config.hidden_size):
+        fix = "self.head = nn.Linear(config.hidden_size, config.vocab_size, bias=False)"
+        raise refuse("head", f"nn.Linear({config.hidden_size}, {config.vocab_size})", _describe(head), fix)
+    layers = getattr(module, "layers", None)
+    if not isinstance(layers, nn.ModuleList | nn.Sequential) or len(layers) != config.num_layers:
+        fix = "self.layers = nn.ModuleList(Block(config) for _ in range(config.num_layers))"
+        raise refuse("layers", f"an nn.ModuleList of {config.num_layers} blocks", _describe(layers), fix)
+
+
+def _describe(part: object) -> str:
+    if part is None:
+        return "no such attribute"
+    if isinstance(part, nn.ModuleList | nn.Sequential):
+        return f"{len(part)} blocks"
+    return repr(part)[:100] if isinstance(part, nn.Linear | nn.Embedding) else f"a {type(part).__name__}"
+
+
+@functools.lru_cache(maxsize=1)  # the parameters are drawn one after another
+def build_on_cpu(kind: OwnModule, config: TransformerConfig, seed: int) -> nn.Module:
+    """Build a module with the values that its constructor draws from a seed."""
+    return _construct(kind, config, seed=seed)
+
+
+@dataclass(frozen=True)
+class Constructed:
+    """Initialiser that gives a parameter the values of its model's constructor."""
+
+    kind: OwnModule
+    config: TransformerConfig
+    path: str
+    """The name of the parameter in the custom module."""
+    name_in_layer: str
+    """Its name in a checkpoint; ``draw_box`` leaves this out of the seed, so that all have the same."""
+
+    def __call__(self, shape: Shape, generator: torch.Generator) -> Tensor:
+        """Return the whole parameter."""
+        whole = build_on_cpu(self.kind, self.config, generator.initial_seed())
+        return whole.get_parameter(self.path).detach().reshape(shape)

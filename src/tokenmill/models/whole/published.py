@@ -1,0 +1,275 @@
+"""A causal model of the library transformers as a whole model.
+
+    ids ──▶ their forward, up to the input of their output layer ──▶ hidden states
+                └── their attention interface ──▶ tokenmill's attention, if the import found that it fits
+
+Shape letters as in ``transformer``.
+"""
+
+import contextvars
+import json
+import re
+import zlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from tokenmill.errors import FormatError
+from tokenmill.installer import install_hint
+from tokenmill.kernels.attention import ScoreOptions
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.whole.kinds import TransformersModel
+from tokenmill.models.whole.library import find_classes, import_transformers, keep_cpu_fallbacks
+from tokenmill.models.whole.tensors import list_places
+
+__all__: list[str] = []
+
+_IMPLEMENTATION = "tokenmill"
+_CACHE_NAMES = ("past_key_values", "cache_params", "state")
+"""The names under which the families of transformers take and return their caches."""
+_POSITION_ARGUMENTS = ("position_ids", "cache_position")
+MaskWatcher = Callable[[Callable[..., Any], int], None]
+"""Gets the function by which transformers describes a mask, and the size of its window, or 0."""
+_attend: contextvars.ContextVar[Callable[..., Tensor]] = contextvars.ContextVar("attend")
+mask_watcher: contextvars.ContextVar[MaskWatcher | None] = contextvars.ContextVar("masks", default=None)
+
+
+def build_published(
+    kind: TransformersModel, sizes: TransformerConfig | None = None, implementation: str = ""
+) -> Any:
+    """Build the model in float32 on the meta device, with the values of the buffers that no file holds.
+
+    Args:
+        kind: its ``config.json``, and its remote code.
+        sizes: the config of its checkpoint, if it has one already.
+        implementation: of its attention; empty: the default of transformers.
+
+    Raises:
+        FormatError: transformers has no such model, or now builds it with other tensors.
+    """
+    text = kind.config if sizes is None else json.dumps(change_config(kind, sizes))
+    content = json.loads(text, object_hook=_read_special_float)
+    config_class, model_class = find_classes(content, kind.code)
+    config = config_class.from_dict(_without_dtypes(content))
+    options = {"attn_implementation": implementation} if implementation else {}
+    # In bfloat16, the tensors that a family wants in float32 stand out.
+    with torch.device("meta"), torch.inference_mode(mode=False):
+        model = model_class._from_config(config, dtype=torch.bfloat16, **options)
+        _widen_tensors(model)
+    with torch.device("cpu"), torch.random.fork_rng(devices=[]), torch.inference_mode(mode=False):
+        model.initialize_weights()  # as from_pretrained does; it skips the tensors that are marked as loaded
+    keep_cpu_fallbacks(model)
+    if kind.names and digest_names(model) != kind.names:
+        raise FormatError(
+            f"transformers {import_transformers().__version__} builds {kind.model_type} with other tensors "
+            f"than {kind.version}, which imported this model",
+            where="the checkpoint",
+            fix=f"{install_hint(f'transformers=={kind.version}')}; a folder that you export then loads in both",
+        )
+    return model.eval()
+
+
+def digest_names(model: nn.Module) -> str:
+    """Return a digest of the names of a model's stored tensors."""
+    return f"{zlib.crc32(' '.join(sorted(model.state_dict())).encode()):08x}"
+
+
+def change_config(kind: TransformersModel, sizes: TransformerConfig) -> dict[str, Any]:
+    """Return a model's ``config.json`` after the changes that jobs can make: new tokens, an untied head."""
+    content: dict[str, Any] = json.loads(kind.config)
+    text = content["text_config"] if isinstance(content.get("text_config"), dict) else content
+    if sizes.vocab_size != kind.vocab_size:
+        text["vocab_size"] = sizes.vocab_size
+    if not sizes.tied_embeddings and kind.is_tied:
+        content["tie_word_embeddings"] = False
+        text["tie_word_embeddings"] = False
+    return content
+
+
+def _read_special_float(value: dict[str, Any]) -> Any:
+    """Read infinity and NaN as transformers writes them."""
+    return float(value["__float__"]) if value.keys() == {"__float__"} else value
+
+
+def _without_dtypes(content: Any) -> Any:
+    if not isinstance(content, dict):
+        return content
+    dropped = ("dtype", "torch_dtype", "quantization_config", "attn_implementation", "_attn_implementation")
+    return {key: _without_dtypes(value) for key, value in content.items() if key not in dropped}
+
+
+def _widen_tensors(model: Any) -> None:
+    """Turn all floats to float32, list those that must stay so in ``exact``, and allocate the constants."""
+    strict = [each.replace("*", ".*") for each in model._keep_in_fp32_modules_strict or ()]
+    places = [(place, place.value.dtype) for place in list_places(model)]
+    for place, dtype in places:
+        value = place.value
+        if value.is_floating_point():
+            value.data = value.data.float()
+        if dtype == torch.float32 or (dtype.is_floating_point and any(re.search(e, place.path) for e in strict)):
+            vars(place.owner)["exact"] = (*getattr(place.owner, "exact", ()), place.attribute)
+        if place.is_stored:
+            vars(value)["_is_hf_initialized"] = True
+        elif value.is_meta:  # NaN shows in the trial if transformers does not compute it
+            fill = torch.nan if value.is_floating_point() else 0
+            place.table[place.attribute] = torch.full_like(value, fill, device="cpu")
+
+
+class _HeadInput:
+    """Stands in for the ``forward`` of the output layer, and keeps its input."""
+
+    def __init__(self) -> None:
+        self.found: list[Tensor] = []
+
+    def __call__(self, hidden: Tensor) -> Tensor:
+        self.found.append(hidden)
+        return hidden.new_zeros(*hidden.shape[:-1], 1)
+
+
+class _HeldCache:
+    """A cache of transformers in a sequence's state.
+
+    It is changed in place, and a fork of a sequence shares it. So it counts its tokens, and only the first
+    sequence to continue finds that they are its own; the others fill a cache anew.
+    """
+
+    def __init__(self, arguments: dict[str, Any] | None = None, length: int = -1) -> None:
+        self.arguments = arguments or {}
+        self.length = length
+
+    def __getitem__(self, rows: object) -> "_HeldCache":
+        return _HeldCache()
+
+
+class TransformersModule(nn.Module):
+    """Gives a model of transformers the parts and the ``forward`` of a whole model.
+
+    It always runs in evaluation mode, and so without dropout, which a recomputation could not repeat.
+
+    Attributes:
+        published: the model of transformers.
+    """
+
+    def __init__(self, config: TransformerConfig, kind: TransformersModel) -> None:
+        super().__init__()
+        if kind.attention:
+            _register_attention()
+        self._kind = kind
+        self.published: Any = build_published(kind, config, _IMPLEMENTATION if kind.attention else "")
+        self._head_input = _HeadInput()
+        self.published.get_output_embeddings().forward = self._head_input
+        unused = tuple(f"{path}." for path in kind.unused)
+        for place in list_places(self.published):
+            if f"{place.path}.".startswith(unused):
+                place.value.requires_grad_(False)
+        self._blocks = find_blocks(self.published, kind)
+
+    @property
+    def embed(self) -> nn.Module:
+        """The token embedding."""
+        embedding: nn.Module = self.published.get_input_embeddings()
+        return embedding
+
+    @property
+    def head(self) -> nn.Module:
+        """The output layer."""
+        head: nn.Module = self.published.get_output_embeddings()
+        return head
+
+    @property
+    def layers(self) -> list[nn.Module]:
+        """The blocks."""
+        return self._blocks
+
+    def train(self, mode: bool = True) -> "TransformersModule":
+        """Note the mode, and leave the model as it is."""
+        self.training = mode
+        return self
+
+    def forward(
+        self,
+        ids: Tensor,
+        positions: Tensor | None = None,
+        attend: Callable[..., Tensor] | None = None,
+        state: dict[str, Any] | None = None,
+    ) -> Tensor:
+        """Return the input [B, S, H] of the output layer."""
+        if state is not None:
+            return self._continue(ids, state)
+        if not self._kind.attention:
+            return self._run(input_ids=ids, use_cache=False)[0]
+        assert attend is not None
+        token = _attend.set(attend)
+        try:
+            return self._run(input_ids=ids, position_ids=positions, use_cache=False)[0]
+        finally:
+            _attend.reset(token)
+
+    def _run(self, **arguments: Any) -> tuple[Tensor, Any]:
+        self._head_input.found.clear()
+        output = self.published(**arguments, return_dict=True)
+        return self._head_input.found.pop(), output
+
+    def _continue(self, new: Tensor, state: dict[str, Any]) -> Tensor:
+        ids = torch.cat([state["ids"], new], dim=1) if state else new
+        held = state.get("cache") or _HeldCache()
+        # Many recurrent families of transformers continue from a cache only with a single token.
+        if new.shape[1] == 1 and held.length == ids.shape[1] - 1:
+            held.length = -1
+            hidden, output = self._run(input_ids=new, use_cache=True, **held.arguments)
+        else:
+            hidden, output = self._run(input_ids=ids, use_cache=self._kind.cache)
+        caches = {name: output[name] for name in _CACHE_NAMES if name in output}
+        state["ids"] = ids
+        state["cache"] = _HeldCache(caches, ids.shape[1]) if caches and self._kind.cache else _HeldCache()
+        return hidden[:, -new.shape[1] :]
+
+
+def find_blocks(model: nn.Module, kind: TransformersModel) -> list[nn.Module]:
+    """Return the members of a model's lists of blocks that text reaches."""
+    members = ((f"{path}.{name}", each) for path in kind.blocks for name, each in model.get_submodule(path)._modules.items())
+    return [each for path, each in members if each is not None and path not in kind.unused]
+
+
+@dataclass(frozen=True)
+class _Mask:
+    """Takes the place of a mask. It carries the pass's attention to the layers, also into a recomputation."""
+
+    attend: Callable[..., Tensor]
+    has_window: bool
+
+
+def _make_mask(*, mask_function: Callable[..., Any], local_size: int | None = None, **_: Any) -> _Mask:
+    if (watcher := mask_watcher.get()) is not None:
+        watcher(mask_function, local_size or 0)
+    return _Mask(_attend.get(), has_window=bool(local_size))
+
+
+def _run_attention(
+    module: nn.Module, query: Tensor, key: Tensor, value: Tensor, attention_mask: Any, **options: Any
+) -> tuple[Tensor, None]:
+    """Return the mixed values [B, S, N, D], as an attention function of transformers does."""
+    sinks = options.pop("s_aux", None)
+    soft_cap = options.get("softcap") or 0.0
+    others = [name for name, each in options.items() if isinstance(each, Tensor)]
+    others = [name for name in others if name not in _POSITION_ARGUMENTS]
+    if others or not isinstance(attention_mask, _Mask):
+        raise NotImplementedError(f"attention with {', '.join(others) or 'a mask of its own'}")
+    mixed = attention_mask.attend(
+        query,
+        key,
+        value,
+        scale=options.get("scaling"),
+        has_window=attention_mask.has_window,
+        options=ScoreOptions(soft_cap, sinks) if soft_cap or sinks is not None else None,
+    )
+    return mixed.transpose(1, 2).contiguous(), None
+
+
+def _register_attention() -> None:
+    transformers = import_transformers()
+    transformers.AttentionInterface.register(_IMPLEMENTATION, _run_attention)
+    transformers.AttentionMaskInterface.register(_IMPLEMENTATION, _make_mask)

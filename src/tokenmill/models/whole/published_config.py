@@ -1,0 +1,283 @@
+"""From the ``config.json`` of any causal model of transformers to a ``TransformerConfig``.
+
+Nothing here knows a family. The model runs on stand-in weights, which shows
+
+    its blocks, and the parts that text does not reach
+    what it does to its logits
+    whether tokenmill's attention gives its results, also with packed texts; or else, whether its cache does
+"""
+
+import contextlib
+import functools
+import json
+import math
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from tokenmill import storage
+from tokenmill.errors import ConfigError, FormatError, MissingExtraError, TokenmillError, VersionError
+from tokenmill.kernels.attention import ScoreOptions, attention
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.whole.attention import PassAttention
+from tokenmill.models.whole.kinds import TransformersModel
+from tokenmill.models.whole.library import check_remote_allowed, import_transformers, is_known
+from tokenmill.models.whole.published import build_published, digest_names, find_blocks, mask_watcher
+from tokenmill.models.whole.stand_ins import (
+    Observation,
+    StandIns,
+    fill_stand_ins,
+    observing,
+    random_ids,
+)
+from tokenmill.models.whole.trial import Trial, are_close
+
+__all__: list[str] = []
+
+MAX_CODE_BYTES = 2_000_000
+"""Remote code of a model, which each of its checkpoints holds."""
+_TRIAL_LEN = 24
+_UNKNOWN_SEQ_LEN = 2048
+_PADDING_UNIT = 16
+"""Engines pad rows to multiples of this, and the padding must have positions too."""
+_PROBES = (1e-2, 1e6, -40.0, 40.0, -7.0, 7.0, -1.0, 1.0)
+"""Outputs of the head: the first shows a factor, the second a soft cap, and the others confirm both."""
+
+
+def describe_model(content: Mapping[str, Any], where: str) -> tuple[TransformerConfig, int]:
+    """Return the config and the context length of a model that transformers is to run.
+
+    Args:
+        content: its ``config.json``.
+        where: the URL of that file; remote code is read from its folder.
+
+    Raises:
+        FormatError: transformers cannot build it, or it is no causal language model that tokenmill can train.
+        ConfigError: it needs remote code that is not allowed.
+        MissingExtraError: transformers is not installed.
+    """
+    code = ""
+    if isinstance(content.get("auto_map"), Mapping) and not is_known(content):
+        check_remote_allowed(content, where)
+        code = _read_code(where.rpartition("/")[0])
+    kept = {key: value for key, value in content.items() if key != "quantization_config"}
+    try:
+        with _quietly(), torch.inference_mode(mode=False), torch.no_grad(), torch.device("cpu"):
+            return _describe(json.dumps(kept), code)
+    except (MissingExtraError, VersionError):
+        raise
+    except TokenmillError as error:
+        raise FormatError(error.what, where=where, expected=error.expected, got=error.got, fix=error.fix) from error
+    except Exception as error:  # the code of any family runs here
+        raise FormatError(
+            f"transformers cannot run {content.get('model_type')} on token ids alone",
+            where=where,
+            got=f"{type(error).__name__}: {str(error).strip()[:300]}",
+            fix="check that transformers loads this folder, and that the model generates text from text",
+        ) from error
+
+
+def _read_code(folder_url: str) -> str:
+    names = sorted(name for name in storage.list_names(folder_url) if name.endswith(".py"))
+    files = {name: storage.read_bytes(storage.join(folder_url, name)) for name in names}
+    size = sum(map(len, files.values()))
+    if not 0 < size <= MAX_CODE_BYTES:
+        raise FormatError(
+            "the remote code of a model is missing or too large",
+            where=folder_url,
+            expected=f"*.py files of up to {MAX_CODE_BYTES:,} bytes in all",
+            got=f"{size:,} bytes",
+            fix="hf download OWNER/NAME --local-dir FOLDER, and give that folder",
+        )
+    return json.dumps({name: data.decode("utf-8-sig", errors="replace") for name, data in files.items()})
+
+
+@contextlib.contextmanager
+def _quietly() -> Iterator[None]:
+    """Hide the advice of transformers about trials that the user did not ask for."""
+    logging = import_transformers().logging
+    before = logging.get_verbosity()
+    logging.set_verbosity(logging.CRITICAL)
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            yield
+    finally:
+        logging.set_verbosity(before)
+
+
+@functools.lru_cache(maxsize=8)  # a plan asks several times
+def _describe(text: str, code: str) -> tuple[TransformerConfig, int]:
+    kind = TransformersModel(config=text, code=code, version=import_transformers().__version__)
+    model = build_published(kind)
+    head = model.get_output_embeddings()
+    table = getattr(model.get_input_embeddings(), "weight", None)
+    if not isinstance(head, nn.Linear) or not isinstance(table, nn.Parameter) or len(table) < head.out_features:
+        raise _unsupported(kind, "has no single table of token embeddings, or no linear output layer")
+    is_tied = head.weight is table
+    fill_stand_ins(model)
+    ids = random_ids(head.out_features, 1, _TRIAL_LEN)
+    with observing(model) as seen:
+        factor, soft_cap = _probe_head(kind, model, ids)
+    kind = replace(kind, vocab_size=head.out_features, is_tied=is_tied, names=digest_names(model))
+    kind = replace(kind, blocks=tuple(_find_lists(model, seen)))
+    kind = replace(kind, unused=tuple(_find_unused(model, seen, kind, "")))
+    if not (num_layers := len(find_blocks(model, kind))):
+        raise _unsupported(kind, "has no list of blocks")
+    seq_len, limit = _find_lengths(model, seen)
+    config = TransformerConfig(
+        vocab_size=head.out_features,
+        hidden_size=head.in_features,
+        num_layers=num_layers,
+        num_heads=1,
+        num_kv_heads=1,
+        head_dim=2,
+        intermediate_size=0,
+        tied_embeddings=is_tied,
+        logit_divisor=1 / factor,
+        logit_soft_cap=soft_cap,
+        learned_positions=limit,
+        transformers=kind,
+    )
+    return _choose_decoding(config, kind, ids), seq_len
+
+
+def _unsupported(kind: TransformersModel, reason: str) -> FormatError:
+    return FormatError(
+        f"the model {kind.model_type} {reason}",
+        fix="take another model; to evaluate this one, serve it with another program and give its endpoint",
+    )
+
+
+def _probe_head(kind: TransformersModel, model: Any, ids: Tensor) -> tuple[float, float]:
+    """Return the factor and the soft cap that a model applies to the output of its head."""
+    head = model.get_output_embeddings()
+    probes = torch.tensor(_PROBES)[torch.arange(head.out_features) % len(_PROBES)]
+    with head.register_forward_hook(lambda _, inputs, output: probes.expand_as(output).clone()):
+        logits = model(input_ids=ids, use_cache=False, return_dict=True).logits
+    if logits.shape != (*ids.shape, head.out_features):
+        raise _unsupported(kind, f"gives logits {list(logits.shape)}, not one for each row of its output layer")
+    small, large = logits[0, 0, :2].tolist()
+    factor = small / _PROBES[0]
+    soft_cap = 0.0 if math.isclose(large, factor * _PROBES[1], rel_tol=1e-3) else large
+    factor = math.atanh(small / soft_cap) * soft_cap / _PROBES[0] if soft_cap else factor
+    # Seven digits give back the number of the config, which float32 has rounded.
+    factor = 1.0 if math.isclose(factor, 1, rel_tol=1e-6) else float(f"{factor:.7g}")
+    expected = soft_cap * (factor * probes / soft_cap).tanh() if soft_cap else factor * probes
+    if factor <= 0 or not torch.allclose(logits.float(), expected.expand_as(logits), rtol=1e-5):
+        raise _unsupported(kind, "does more to its logits than scale and cap them")
+    return factor, soft_cap
+
+
+def _find_lists(module: nn.Module, seen: Observation, path: str = "") -> Iterator[str]:
+    """Yield the outermost lists whose members are called, other than lists of embeddings."""
+    if isinstance(module, nn.ModuleList):
+        if any(each in seen.outputs and not isinstance(each, nn.Embedding) for each in module):
+            yield path
+            return
+    for name, child in module.named_children():
+        yield from _find_lists(child, seen, f"{path}.{name}".lstrip("."))
+
+
+def _find_unused(module: nn.Module, seen: Observation, kind: TransformersModel, path: str) -> Iterator[str]:
+    """Yield the largest parts of which no parameter was read. Within a block, that may depend on the text."""
+    if path.rpartition(".")[0] in kind.blocks and module in seen.outputs:
+        return
+    parameters = list(module.parameters())
+    if parameters and not any(each in seen.readers for each in parameters) and module not in seen.outputs:
+        yield path
+        return
+    for name, child in module.named_children():
+        yield from _find_unused(child, seen, kind, f"{path}.{name}".lstrip("."))
+
+
+def _find_lengths(model: Any, seen: Observation) -> tuple[int, int]:
+    """Return the context length of a model, and the length that no sequence may exceed, or 0."""
+    text = model.config.get_text_config(decoder=True)
+    names = ("max_position_embeddings", "max_seq_len", "max_target_positions", "context_length")
+    lengths = [getattr(text, name, None) for name in names]
+    stated = next((each for each in lengths if isinstance(each, int) and each > 0), 0)
+    rope = getattr(text, "rope_parameters", None) or {}
+    limit = 0
+    if rope.get("rope_type") == "longrope" and rope.get("short_factor") != rope.get("long_factor"):
+        # Beyond this length all positions of a batch change, so a text would depend on its neighbours.
+        limit = int(rope.get("original_max_position_embeddings", stated))
+    elif rope.get("rope_type") == "dynamic":
+        limit = stated
+    for value in seen.readers:
+        is_table = value.dim() == 2 and 0 <= len(value) - stated <= 2 and not rope
+        if is_table and value is not model.get_input_embeddings().weight:
+            limit = stated - stated % _PADDING_UNIT
+    return limit or stated or _UNKNOWN_SEQ_LEN, limit
+
+
+def _choose_decoding(config: TransformerConfig, kind: TransformersModel, ids: Tensor) -> TransformerConfig:
+    """Return the config with the fastest way to decode that gives the model's own results."""
+    own = Trial(config, _TRIAL_LEN)
+    own.check_causal()
+    with contextlib.suppress(TokenmillError):
+        attending = _with_attention(replace(config, transformers=replace(kind, attention=True)), ids)
+        trial = Trial(attending, _TRIAL_LEN)
+        if are_close(trial.run(ids), own.run(ids)):
+            trial.check_packing()
+            return attending
+    cached = replace(config, transformers=replace(kind, cache=True))
+    with contextlib.suppress(TokenmillError):
+        Trial(cached, _TRIAL_LEN).check_state()
+        return cached
+    return config
+
+
+def _with_attention(config: TransformerConfig, ids: Tensor) -> TransformerConfig:
+    """Return the config with the window, the heads and the options of the model's calls of attention."""
+    windows: set[int] = set()
+    calls: list[tuple[int, int, int, ScoreOptions]] = []
+
+    def watch_mask(allows: Callable[..., Any], window: int) -> None:
+        _check_mask(allows, window, ids.shape[1])
+        windows.add(window)
+
+    def attend(query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None) -> Tensor:
+        calls.append((query.shape[1], key.shape[1], key.shape[3], options or ScoreOptions()))
+        return attention(query, key, value, None, options)
+
+    def attend_window(*arguments: Any, **options: Any) -> Tensor:
+        used.add(max(windows))
+        return attend(*arguments, **options)
+
+    used: set[int] = set()
+    token = mask_watcher.set(watch_mask)
+    try:
+        Trial(config, _TRIAL_LEN).run(ids, attend=PassAttention((attend, attend_window)))
+    finally:
+        mask_watcher.reset(token)
+    if not calls or len(windows - {0}) > 1:
+        raise ConfigError("attention without the interface of transformers, or with several windows")
+    num_heads, num_kv_heads, head_dim, _ = max(calls, key=lambda call: call[1] * call[2])
+    return replace(
+        config,
+        num_heads=num_heads,
+        num_kv_heads=num_kv_heads,
+        head_dim=head_dim + head_dim % 2,
+        sliding_window=max(used, default=0),
+        attention_soft_cap=float(max(options.soft_cap for *_, options in calls)),
+        attention_sinks=any(options.sinks is not None for *_, options in calls),
+    )
+
+
+def _check_mask(allows: Callable[..., Any], window: int, length: int) -> None:
+    """Refuse a mask that is not causal within its window, also where the trial's text is too short to show."""
+    zero = torch.zeros((), dtype=torch.int64)
+    queries = torch.tensor([0, length - 1, *((window + 1, window * 3 // 2, 5 * window) if window else ())])
+    distances = torch.tensor([-1, 0, 1, *((window - 1, window) if window else ())])
+    queries, distances = torch.cartesian_prod(queries, distances).unbind(1)
+    keys = queries - distances
+    is_valid = (keys >= 0) & ((keys < length) | bool(window))
+    with StandIns():
+        found = allows(zero, zero, queries[is_valid], keys[is_valid])
+    expected = (distances >= 0) & ((distances < window) | (not window))
+    if not torch.equal(found, expected[is_valid]):
+        raise NotImplementedError("a mask that is neither causal nor a sliding window")

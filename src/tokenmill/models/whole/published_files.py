@@ -1,0 +1,195 @@
+"""Import and export of a model that transformers runs, one tensor after another.
+
+    files ──the conversions of transformers, such as stacking experts──▶ its parameters ──▶ tokenmill's names
+
+An export goes the same way back, so it has the published class and names, and the parts that were only kept.
+"""
+
+import copy
+import functools
+import json
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from tokenmill.errors import FormatError
+from tokenmill.internals import require_internal
+from tokenmill.models.huggingface.weight_files import WeightSource
+from tokenmill.models.parameters import check_finite
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.whole.library import find_classes
+from tokenmill.models.whole.published import build_published, change_config
+from tokenmill.models.whole.tensors import list_paths, root_of, stored_shape
+
+__all__: list[str] = []
+
+_MIN_ALONE_VALUES = 1 << 24
+"""A tensor of this size is exported by itself; smaller ones go with the others of their block."""
+_log = logging.getLogger("tokenmill.models")
+
+
+def _find(name: str) -> Any:
+    return require_internal(f"transformers.{name}", "a model that transformers runs")
+
+
+def read_tensors(config: TransformerConfig, weights: WeightSource, where: str) -> Iterator[tuple[str, Tensor]]:
+    """Yield the tensors of a folder under tokenmill's names, in the dtype of its files.
+
+    Raises:
+        FormatError: a tensor is missing, has the wrong shape, or differs from one that it is tied to.
+    """
+    assert config.whole is not None
+    model: Any = root_of(config.whole.build_whole(config))
+    wanted = model.state_dict()
+    names = {path: name for name, paths in list_paths(config).items() for path in paths}
+    conversions, unknown = _plan_conversions(model, weights, where)
+    if unknown:
+        shown = ", ".join(unknown[:3])
+        _log.warning("%s: transformers does not use %d tensors, such as %s; they are left out", where, len(unknown), shown)
+    read_from: dict[str, Callable[[], Mapping[str, Tensor]]] = {}
+    for convert in conversions:
+        for path, value in convert().items():
+            _check_shape(value, wanted[path], f"{where}, {path}")
+            name = names[path]
+            if name in read_from:
+                _check_tied(value, next(each for at, each in read_from[name]().items() if names[at] == name), f"{where}, {path}")
+                continue
+            read_from[name] = convert
+            value = check_finite(value, where=f"{where}, {path}")
+            yield name, value.reshape(stored_shape(value)).contiguous()
+    if missing := [paths[0] for name, paths in list_paths(config).items() if name not in read_from]:
+        more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
+        raise FormatError("a model lacks tensors", where=where, got=", ".join(missing[:3]) + more)
+
+
+def _plan_conversions(
+    model: Any, weights: WeightSource, where: str
+) -> tuple[list[Callable[[], Mapping[str, Tensor]]], list[str]]:
+    """Return functions that each read some parameters, and the names in the files that none needs."""
+    wanted = model.state_dict()
+    rename = _find("core_model_loading.rename_source_key")
+    steps = _find("conversion_mapping.get_model_conversion_mapping")(model)
+    converters = [each for each in steps if isinstance(each, _find("core_model_loading.WeightConverter"))]
+    renamings = [each for each in steps if each not in converters]
+    by_pattern = {pattern: each for each in converters for pattern in each.source_patterns}
+    sources: dict[str, list[tuple[str, str | None]]] = defaultdict(list)
+    unknown = []
+    for stored in sorted(weights.names, key=_find("core_model_loading.dot_natural_key")):
+        path, pattern = rename(stored, renamings, converters, model.base_model_prefix, wanted)
+        if path not in wanted and stored in wanted:
+            path, pattern = stored, None
+        if path in wanted:
+            sources[path].append((stored, pattern))
+        elif not stored.endswith(("inv_freq", "position_ids")):  # constants that old files store
+            unknown.append(stored)
+
+    def convert(path: str) -> Mapping[str, Tensor]:
+        first, pattern = sources[path][0]
+        if pattern is None:
+            return {path: weights.read(first)}
+        converter = copy.deepcopy(by_pattern[pattern])
+        for stored, pattern in sources[path]:
+            converter.add_tensor(path, stored, pattern, functools.partial(weights.read, stored))
+        try:
+            made = converter.convert(path, model=model, config=model.config)
+        except (RuntimeError, LookupError, ValueError, TypeError) as error:
+            what = "transformers cannot make a parameter from the stored tensors"
+            raise FormatError(what, where=f"{where}, {path}", got=str(error)[:300]) from error
+        return {name: value[0] if isinstance(value, list) else value for name, value in made.items()}
+
+    return [functools.partial(convert, path) for path in sources], unknown
+
+
+def _check_shape(value: Tensor, like: Tensor, where: str) -> None:
+    if value.shape != like.shape:
+        what = "a tensor's shape does not match the config"
+        raise FormatError(what, where=where, expected=str(tuple(like.shape)), got=str(tuple(value.shape)))
+
+
+def _check_tied(value: Tensor, first: Tensor, where: str) -> None:
+    if not torch.equal(value, first):
+        raise FormatError(
+            "two tensors are tied, but the files hold different values for them",
+            where=where,
+            fix="if it is the output layer, set tie_word_embeddings to false in config.json",
+        )
+
+
+class ExportedTensors:
+    """The tensors of an exported folder, in groups that transformers converts together.
+
+    Args:
+        config: the model.
+        read: returns a tensor by tokenmill's name.
+
+    Attributes:
+        groups: tokenmill's names of each group.
+    """
+
+    def __init__(self, config: TransformerConfig, read: Callable[[str], Tensor]) -> None:
+        assert config.transformers is not None
+        self._model = build_published(config.transformers, config)
+        self._read = read
+        self._like = self._model.state_dict()
+        tied = getattr(self._model, "all_tied_weights_keys", {})
+        paths = list_paths(config)
+        self._paths = {name: next((at for at in each if at not in tied), each[0]) for name, each in paths.items()}
+        units: dict[str, list[str]] = defaultdict(list)
+        for name in paths:
+            units[".".join(name.split(".")[:2]) if name.startswith("layers.") else ""].append(name)
+        self.groups = [group for names in units.values() for group in self._split(names)]
+
+    def _split(self, names: list[str]) -> list[list[str]]:
+        """Set the large tensors of a unit apart, if that gives the same files."""
+        large = [name for name in names if self.count_values([name]) >= _MIN_ALONE_VALUES]
+        groups = [[name] for name in large] + [[name for name in names if name not in large]]
+        if not large:
+            return groups
+        try:
+            apart = [item for group in groups for item in self._list_shapes(group)]
+        except (RuntimeError, LookupError, ValueError, TypeError):
+            return [names]
+        return [group for group in groups if group] if sorted(apart) == self._list_shapes(names) else [names]
+
+    def _list_shapes(self, names: Sequence[str]) -> list[tuple[str, tuple[int, ...]]]:
+        made = self._revert({self._paths[name]: self._like[self._paths[name]] for name in names})
+        return sorted((name, tuple(value.shape)) for name, value in made.items())
+
+    def _revert(self, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+        made: dict[str, Tensor] = _find("core_model_loading.revert_weight_conversion")(self._model, tensors)
+        return made
+
+    def count_values(self, names: Sequence[str]) -> int:
+        """Count the values of some tensors."""
+        return sum(self._like[self._paths[name]].numel() for name in names)
+
+    def convert(self, names: Sequence[str], dtype_of: Callable[[str], torch.dtype]) -> dict[str, Tensor]:
+        """Return the tensors that the files hold for a group; ``dtype_of`` is asked for those of floats."""
+        tensors = {}
+        for name in names:
+            like = self._like[self._paths[name]]
+            dtype = dtype_of(name) if like.is_floating_point() else like.dtype
+            tensors[self._paths[name]] = self._read(name).to(dtype).reshape(like.shape)
+        # Parts of one tensor share its memory, which safetensors refuses.
+        return {name: value.clone(memory_format=torch.contiguous_format) for name, value in self._revert(tensors).items()}
+
+
+def describe_export(config: TransformerConfig, dtype: str) -> dict[str, Any]:
+    """Return the content of the ``config.json`` of an export."""
+    assert config.transformers is not None
+    content = change_config(config.transformers, config)
+    for part in (content, *(each for each in content.values() if isinstance(each, dict))):
+        part.update({key: dtype for key in ("dtype", "torch_dtype") if key in part})
+        part.pop("quantization_config", None)
+    _, model_class = find_classes(content, config.transformers.code)
+    return content | {"architectures": [model_class.__name__], "dtype": dtype}
+
+
+def code_files(config: TransformerConfig) -> dict[str, bytes]:
+    """Return the files of a model's remote code."""
+    code = config.transformers.code if config.transformers else ""
+    return {name: text.encode() for name, text in json.loads(code or "{}").items()}

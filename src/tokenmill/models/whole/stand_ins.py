@@ -1,0 +1,171 @@
+"""Running a whole model of any size on a CPU, in a second and without its weights.
+
+Small tensors get random values. A large matrix is one number with strides of zero, and its product with a
+vector is replaced by the difference of two of that vector's entries. That is a linear map like any other, so
+the model's own code decides which tokens meet, and its branches on values work as they do with real weights.
+"""
+
+import contextlib
+import functools
+import math
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from tokenmill.internals import require_internal
+from tokenmill.kernels.attention import SlidingWindow, attention
+from tokenmill.models.whole.attention import PassAttention
+from tokenmill.models.whole.tensors import Place, cast_like_model, list_places
+
+__all__: list[str] = []
+
+MAX_REAL_VALUES = 1 << 25
+"""Parameters of the largest model all of whose matrices get random values."""
+_MAX_SMALL_VALUES = 1 << 16
+_MIN_WIDTH = 32
+"""A tensor with a narrower last dim, such as the kernel of a convolution, is no matrix."""
+_DispatchMode: Any = require_internal("torch.utils._python_dispatch.TorchDispatchMode", "whole models")
+_OPERANDS = {"mm": 0, "bmm": 0, "_grouped_mm": 0, "grouped_mm_fallback": 0, "addmm": 1, "baddbmm": 1}
+"""Matmul -> the place of its first factor among its arguments."""
+
+
+def fill_stand_ins(root: nn.Module, dtype: torch.dtype = torch.float32, seed: int = 0) -> None:
+    """Give a module's parameters values that depend on their paths; tensors that are tied stay so.
+
+    No parameter is zero or tiny, so none can hide a path between tokens as an initial value could.
+    """
+    is_large = sum(value.numel() for value in root.parameters()) > MAX_REAL_VALUES
+    made: dict[Tensor, Tensor] = {}
+    for place, value in [(place, place.value) for place in list_places(root)]:
+        is_parameter = isinstance(value, nn.Parameter)
+        if value not in made and (value.is_meta or is_parameter):
+            drawn = _draw(place, value, dtype, seed, is_large=is_large)
+            made[value] = nn.Parameter(drawn, value.requires_grad) if is_parameter else drawn
+        place.table[place.attribute] = made[value] if value in made else cast_like_model(value, place, dtype)
+
+
+def _draw(place: Place, like: Tensor, dtype: torch.dtype, seed: int, *, is_large: bool) -> Tensor:
+    if not like.is_floating_point():
+        return torch.zeros(like.shape, dtype=like.dtype, device="cpu")
+    is_matrix = like.dim() > 1 and like.shape[-1] >= _MIN_WIDTH
+    if is_large and is_matrix and like.numel() > _MAX_SMALL_VALUES:
+        number = torch.full((), 1 / like.shape[-1], device="cpu")
+        return cast_like_model(number, place, dtype).expand(like.shape)
+    generator = torch.Generator().manual_seed(zlib.crc32(f"{seed}:{place.path}".encode()))
+    values = torch.randn(like.shape, generator=generator, device="cpu")
+    if like.dim() < 2:
+        values = 0.1 * values if "bias" in place.attribute else 0.75 + 0.25 * values.tanh()
+    elif not isinstance(place.owner, nn.Embedding):
+        values = values * (0.5 / math.sqrt(max(1, like.shape[-1])))
+    return cast_like_model(values, place, dtype)
+
+
+def is_stand_in(value: Tensor) -> bool:
+    """Return whether a tensor is a large matrix of ``fill_stand_ins``, or a view of one."""
+    is_matrix = value.dim() > 1 and min(value.shape[-2:]) > 1 and value.is_floating_point()
+    return is_matrix and not any(value.stride()[-2:])
+
+
+def factors_of(name: str, args: Any) -> tuple[Tensor, Tensor] | None:
+    """Return the two factors of an operation, if it is a matmul."""
+    if name not in _OPERANDS:
+        return None
+    return args[_OPERANDS[name]], args[_OPERANDS[name] + 1]
+
+
+class StandIns(_DispatchMode):  # type: ignore[misc]  # torch's class is looked up at run time
+    """Within it, a module of ``fill_stand_ins`` can run.
+
+    Args:
+        watch: is called with the name, the arguments and the result of each operation that is no view.
+    """
+
+    def __init__(self, watch: Callable[[str, Any, Any], None] | None = None) -> None:
+        super().__init__()
+        self._watch = watch
+
+    def __torch_dispatch__(
+        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        name = func.__name__.partition(".")[0]
+        factors = factors_of(name, args)
+        if factors is not None and any(map(is_stand_in, factors)):
+            result = _multiply(*factors)
+            result = result + args[0] if _OPERANDS[name] else result
+        elif name == "embedding" and is_stand_in(args[0]):
+            rates = torch.arange(1, args[0].shape[1] + 1, dtype=torch.float64, device="cpu").sqrt()
+            result = ((args[1][..., None] + 1) * rates).sin().to(args[0].dtype)
+        else:
+            result = func(*args, **(kwargs or {}))
+        if self._watch is not None and not getattr(func, "is_view", False):
+            self._watch(name, args, result)
+        return result
+
+
+def _multiply(left: Tensor, right: Tensor) -> Tensor:
+    if left.dtype != right.dtype:
+        raise TypeError(f"a matmul of {left.dtype} and {right.dtype}")
+    if not is_stand_in(right):
+        return _multiply(right.mT, left.mT).mT.contiguous()
+    outputs = torch.arange(right.shape[-1], device="cpu")
+    first = outputs * 7919 % left.shape[-1]
+    second = (outputs * outputs + 1) % 104_729 % left.shape[-1]
+    return 0.4 * left.index_select(-1, first) - 0.3 * left.index_select(-1, second)
+
+
+def random_ids(vocab_size: int, num_rows: int, length: int, seed: int = 0) -> Tensor:
+    """Return ids [rows, length] from the middle of a vocabulary, where special tokens are rare."""
+    generator = torch.Generator().manual_seed(seed)
+    return torch.randint(vocab_size // 4, -(-vocab_size * 3 // 4), (num_rows, length), generator=generator)
+
+
+def plain_options(ids: Tensor, window: int) -> dict[str, Any]:
+    """Return the ``positions`` and the ``attend`` of rows that each hold one text."""
+    windowed = functools.partial(attention, mask=SlidingWindow(window) if window else None)
+    positions = torch.arange(ids.shape[1]).expand(len(ids), -1)
+    return {"positions": positions, "attend": PassAttention((attention, windowed))}
+
+
+@dataclass(kw_only=True)
+class Observation:
+    """The modules and parameters that a forward pass used."""
+
+    outputs: dict[nn.Module, list[Any]] = field(default_factory=lambda: defaultdict(list))
+    """Module that was called -> the autograd node of each of its results."""
+    readers: dict[Tensor, list[tuple[nn.Module, ...]]] = field(default_factory=lambda: defaultdict(list))
+    """Parameter that was read -> for each read the modules that were running, the innermost last."""
+
+
+@contextlib.contextmanager
+def observing(root: nn.Module) -> Iterator[Observation]:
+    """Let a module of ``fill_stand_ins`` run, and record what it uses."""
+    found = Observation()
+    running: list[nn.Module] = []
+    tensors = {value.untyped_storage(): value for value in (*root.parameters(), *root.buffers())}
+
+    def watch(name: str, args: Any, result: Any) -> None:
+        for argument in args:
+            for value in argument if isinstance(argument, list | tuple) else (argument,):
+                if isinstance(value, Tensor) and value.untyped_storage() in tensors:
+                    found.readers[tensors[value.untyped_storage()]].append(tuple(running))
+
+    def leave(module: nn.Module, _: Any, result: Any) -> None:
+        running.pop()
+        found.outputs[module].append(getattr(result, "grad_fn", None))
+
+    with contextlib.ExitStack() as stack:
+        for module in root.modules():
+            stack.enter_context(module.register_forward_pre_hook(lambda each, _: running.append(each)))
+            stack.enter_context(module.register_forward_hook(leave))
+        stack.enter_context(StandIns(watch))
+        yield found
+
+
+def without_saving() -> contextlib.AbstractContextManager[Any]:
+    """Let autograd build its graph, and keep no activations."""
+    return torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda nothing: nothing)

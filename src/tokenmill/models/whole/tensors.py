@@ -1,0 +1,248 @@
+"""The tensors of a whole model under tokenmill's names, and their way back into its module.
+
+    embed.weight, head.weight    the token embedding and the output layer
+    layers.N.…                   what only block N has; a unit of FSDP
+    other.…                      all the rest, also what several blocks share
+
+Sharding, checkpoints and LoRA replace parameters and layers. They do so in a tree of plain holders, in which
+each tensor stands once. Before a pass, the module is given the present objects, in all places that it has them.
+"""
+
+import functools
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from tokenmill.checkpoint_index import STORED_DTYPES
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.parts import DimSlice
+from tokenmill.parallel.tensor_parallel import ColumnLinear
+
+__all__: list[str] = []
+
+EMBED = "embed.weight"
+HEAD = "head.weight"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Place:
+    """An attribute of a module that holds a tensor."""
+
+    owner: nn.Module
+    attribute: str
+    path: str
+    """The dotted name from the root of the module."""
+
+    @property
+    def table(self) -> dict[str, Any]:
+        """The dict in which torch keeps the tensor."""
+        parameters: dict[str, Any] = self.owner._parameters
+        return parameters if self.attribute in parameters else self.owner._buffers
+
+    @property
+    def value(self) -> Tensor:
+        """The tensor that is there now."""
+        value: Tensor = self.table[self.attribute]
+        return value
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the tensor stays in at least float32."""
+        return self.attribute in getattr(self.owner, "exact", ())
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether checkpoints hold the tensor; otherwise it is a constant that the constructor computes."""
+        is_storable = str(self.value.dtype).removeprefix("torch.") in STORED_DTYPES or self.value.is_meta
+        return is_storable and self.attribute not in self.owner._non_persistent_buffers_set
+
+
+def root_of(module: nn.Module) -> nn.Module:
+    """Return the module from which paths are counted: within the adapter of transformers, its model."""
+    root: nn.Module = module._modules.get("published") or module
+    return root
+
+
+def blocks_of(module: nn.Module) -> list[nn.Module]:
+    """Return the blocks of a whole model; one that is shared stands there several times."""
+    layers: Any = module.layers
+    return list(layers)
+
+
+def list_places(root: nn.Module) -> Iterator[Place]:
+    """Yield every place of a parameter or a buffer, under each of its paths."""
+    for prefix, owner in root.named_modules(remove_duplicate=False):
+        for attribute, value in (*owner._parameters.items(), *owner._buffers.items()):
+            if value is not None:
+                yield Place(owner=owner, attribute=attribute, path=f"{prefix}.{attribute}".lstrip("."))
+
+
+def name_tensors(module: nn.Module) -> dict[str, list[Place]]:
+    """Return tokenmill's name -> all places, for each stored tensor. A tied head has a name of its own."""
+    root = root_of(module)
+    numbers: dict[nn.Module, int] = {}
+    for number, block in enumerate(blocks_of(module)):
+        numbers.setdefault(block, number)
+    prefixes = {
+        f"{path}.": f"layers.{numbers[each]}."
+        for path, each in root.named_modules(remove_duplicate=False)
+        if each in numbers
+    }
+    ends: Any = module
+    groups: dict[object, list[Place]] = defaultdict(list)
+    for place in list_places(root):
+        if place.owner is ends.head and place.attribute == "weight":
+            groups[HEAD].append(place)
+        elif place.is_stored:
+            groups[EMBED if place.value is ends.embed.weight else id(place.value)].append(place)
+    named = {_name(key, places, prefixes): places for key, places in groups.items()}
+    return dict(sorted(named.items(), key=lambda item: _unit_order(item[0])))
+
+
+def _name(key: object, places: Sequence[Place], prefixes: dict[str, str]) -> str:
+    if isinstance(key, str):
+        return key
+    found = [_split_at_block(place.path, prefixes) for place in places]
+    units = {unit for unit, _ in found}
+    if len(units) == 1 and "" not in units:
+        return "".join(found[0])
+    return f"other.{places[0].path}"
+
+
+def _split_at_block(path: str, prefixes: dict[str, str]) -> tuple[str, str]:
+    """Return tokenmill's prefix of the block that a path leads into, if any, and the rest of the path."""
+    end = path.find(".")
+    while end >= 0:
+        if path[: end + 1] in prefixes:
+            return prefixes[path[: end + 1]], path[end + 1 :]
+        end = path.find(".", end + 1)
+    return "", path
+
+
+def _unit_order(name: str) -> tuple[int, int]:
+    first, second, *_ = name.split(".")
+    return ("embed", "layers", "other", "head").index(first), int(second) if first == "layers" else 0
+
+
+@functools.lru_cache(maxsize=16)
+def list_paths(config: TransformerConfig) -> dict[str, list[str]]:
+    """Return tokenmill's name -> the paths in the module, of each stored tensor; a tied head has none."""
+    assert config.whole is not None
+    named = name_tensors(config.whole.build_whole(config))
+    paths = {name: [place.path for place in places] for name, places in named.items()}
+    if config.tied_embeddings:
+        paths[EMBED] += paths.pop(HEAD)
+    return paths
+
+
+def stored_shape(value: Tensor) -> tuple[int, ...]:
+    """Return the shape of a tensor in tokenmill: ranks cannot divide one without dims."""
+    return tuple(value.shape) or (1,)
+
+
+def is_learnt(name: str, value: Tensor) -> bool:
+    """Return whether a tensor is held as a parameter; frozen ones are held as buffers."""
+    return name in (EMBED, HEAD) or (isinstance(value, nn.Parameter) and value.requires_grad)
+
+
+class Bindings:
+    """Fills a tree of holders with the tensors of a module, and gives them back to it before each pass.
+
+    Args:
+        holders: gets the tensors, without values, under tokenmill's names; the head is left to the caller.
+        module: the whole model.
+
+    Attributes:
+        named: tokenmill's name -> the places of that tensor.
+        linear: tokenmill's name -> the path, of each linear layer that the holders have as a whole.
+    """
+
+    def __init__(self, holders: nn.Module, module: nn.Module) -> None:
+        self.named = name_tensors(module)
+        self.linear: dict[str, str] = {}
+        self._pairs: list[tuple[dict[str, Any], str, dict[str, Any], str]] = []
+        root = root_of(module)
+        constants = {(id(each.owner), each.attribute): each for each in list_places(root) if not each.is_stored}
+        self._constants = [(place, place.value) for place in constants.values()]
+        self._made_for: tuple[torch.device, torch.dtype] | None = None
+        self._add_linear_layers(holders, root)
+        for name, places in self.named.items():
+            if name != HEAD and name.rpartition(".")[0] not in self.linear:
+                self._add_tensor(holders, name, places)
+
+    def _add_linear_layers(self, holders: nn.Module, root: nn.Module) -> None:
+        """Take over the plain linear layers of the blocks, which thereby get LoRA, FP8 and fused gradients."""
+        counts = Counter(place.owner for places in self.named.values() for place in places)
+        for name, (place, *others) in self.named.items():
+            layer = place.owner
+            if not name.startswith("layers.") or place.attribute != "weight" or not _is_plain_linear(layer):
+                continue
+            own = name.removesuffix(".weight")
+            has_bias = f"{own}.bias" in self.named
+            is_alone = counts[layer] == (1 + has_bias) * (1 + len(others))
+            if own.count(".") < 2 or not is_alone or any(each.owner is not layer for each in others):
+                continue
+            num_rows, num_columns = place.value.shape
+            made = ColumnLinear(num_columns, DimSlice(size=num_rows, start=0, end=num_rows), bias=has_bias)
+            vars(made).update(in_features=num_columns, out_features=num_rows, exact=getattr(layer, "exact", ()))
+            parent, leaf = _holder_of(holders, own)
+            parent.add_module(leaf, made)
+            self.linear[own] = place.path.removesuffix(".weight")
+            for each in (place, *others):
+                path, _, attribute = each.path.removesuffix(".weight").rpartition(".")
+                self._pairs.append((root.get_submodule(path)._modules, attribute, parent._modules, leaf))
+
+    def _add_tensor(self, holders: nn.Module, name: str, places: Sequence[Place]) -> None:
+        holder, leaf = _holder_of(holders, name)
+        value = places[0].value
+        empty = torch.empty(stored_shape(value), dtype=value.dtype, device="meta")
+        source: dict[str, Any]
+        if is_learnt(name, value):
+            holder.register_parameter(leaf, nn.Parameter(empty))
+            source = holder._parameters
+        else:
+            holder.register_buffer(leaf, empty)
+            source = holder._buffers
+        if places[0].is_exact and name != EMBED:
+            vars(holder)["exact"] = (*getattr(holder, "exact", ()), leaf)
+        self._pairs += [(place.table, place.attribute, source, leaf) for place in places]
+
+    def bind(self, head: Tensor, device: torch.device, dtype: torch.dtype) -> None:
+        """Give the module the holders' present tensors and layers, and its constants on their device."""
+        for table, attribute, source, leaf in self._pairs:
+            table[attribute] = source[leaf]
+        for place in self.named[HEAD]:
+            place.table[place.attribute] = head
+        if self._made_for == (device, dtype):
+            return
+        self._made_for = (device, dtype)
+        with torch.inference_mode(mode=False):  # a training may follow
+            for place, value in self._constants:
+                place.table[place.attribute] = cast_like_model(value, place, dtype).to(device)
+
+
+def cast_like_model(value: Tensor, place: Place, dtype: torch.dtype) -> Tensor:
+    """Return the tensor of a place in the dtype that it has in a model of ``dtype``."""
+    if not value.is_floating_point():
+        return value
+    return value.to(torch.promote_types(dtype, torch.float32) if place.is_exact else dtype)
+
+
+def _is_plain_linear(layer: nn.Module) -> bool:
+    has_hooks = layer._forward_hooks or layer._forward_pre_hooks or "forward" in vars(layer)
+    learns = all(value.requires_grad for value in layer.parameters())
+    return type(layer) is nn.Linear and learns and not has_hooks
+
+
+def _holder_of(holders: nn.Module, name: str) -> tuple[nn.Module, str]:
+    """Return the holder of a name, which is made if it is missing, and the last part of the name."""
+    *parts, leaf = name.split(".")
+    for part in parts:
+        if part not in holders._modules:
+            holders.add_module(part, nn.Module())
+        holders = holders.get_submodule(part)
+    return holders, leaf

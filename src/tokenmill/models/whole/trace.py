@@ -1,0 +1,297 @@
+"""Shapes, memory and FLOPs of a whole model, for plans.
+
+The model runs on tensors without values at three lengths, and a parabola through these gives any other. One
+that branches on values runs with stand-in weights at shorter lengths instead.
+"""
+
+import contextlib
+import functools
+import logging
+import warnings
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, fields
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+
+from tokenmill.errors import TokenmillError
+from tokenmill.internals import require_internal
+from tokenmill.models.layers.sizes import ForwardCosts, ParameterShard
+from tokenmill.models.parameters import exact_names
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.whole.attention import PassAttention
+from tokenmill.models.whole.kinds import OUTSIDE_BLOCKS, arguments_of
+from tokenmill.models.whole.stand_ins import StandIns, factors_of, plain_options
+from tokenmill.models.whole.tensors import blocks_of
+from tokenmill.models.whole.trial import Trial
+from tokenmill.parallel.layout import Layout
+
+__all__: list[str] = []
+
+_DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
+_STRIDE = 256
+"""Distance of the traced lengths; recurrent layers pad to chunks that divide it."""
+_CPU_STRIDE = 32
+
+
+@dataclass(frozen=True, kw_only=True)
+class Shapes:
+    """The parameters of a whole model."""
+
+    blocks: tuple[tuple[ParameterShard, ...], ...]
+    """Those of each block, named from the block on."""
+    ends: tuple[ParameterShard, ...]
+    """All others, with the head last."""
+    num_kept: int
+    """Values of stored buffers and of frozen parts, which every rank holds whole."""
+
+    @property
+    def num_parameters(self) -> int:
+        """The number of parameters; a tied head counts once."""
+        return sum(each.size for shards in (self.ends, *self.blocks) for each in shards if not each.is_tied)
+
+
+@functools.lru_cache(maxsize=16)
+def list_shapes(config: TransformerConfig) -> Shapes:
+    """Return the parameters of a model."""
+    with torch.device("meta"):
+        model = Transformer(config, Layout.alone())
+    exact = exact_names(model)
+
+    def list_shards(module: nn.Module, prefix: str) -> Iterator[ParameterShard]:
+        for name, value in module.named_parameters():
+            is_exact = prefix + name in exact
+            yield ParameterShard(name=name, shape=tuple(value.shape), is_exact=is_exact, is_tied=name in model.tied)
+
+    return Shapes(
+        blocks=tuple(tuple(list_shards(block, f"layers.{key}.")) for key, block in model.layers.items()),
+        ends=tuple(each for each in list_shards(model, "") if not each.name.startswith("layers.")),
+        num_kept=sum(value.numel() for value in model.buffers()),
+    )
+
+
+@functools.lru_cache(maxsize=16)
+def list_block_kinds(config: TransformerConfig) -> tuple[int, ...]:
+    """Return for each block the first one with the same parameters and the same costs."""
+    keys = [(shards, measure(config, layer, 1, _STRIDE, 2)) for layer, shards in enumerate(list_shapes(config).blocks)]
+    return tuple(map(keys.index, keys))
+
+
+def count_active(config: TransformerConfig, layer: int) -> int:
+    """Count the weights of a block that multiply each token."""
+    stride, traces = _trace_lengths(config, 2)
+    return traces[0][layer].weight_flops // (2 * stride)
+
+
+@functools.lru_cache(maxsize=4096)
+def measure(
+    config: TransformerConfig, layer: int | None, batch: int, seq_len: int, value_bytes: int
+) -> ForwardCosts:
+    """Return the costs of all calls of a block, or with None for each cost the highest of any block."""
+    names = [each.name for each in fields(ForwardCosts)]
+    if layer is None:
+        blocks = [measure(config, each, batch, seq_len, value_bytes) for each in range(config.num_layers)]
+        return ForwardCosts(**{name: max(getattr(each, name) for each in blocks) for name in names})
+    # Counts of values hardly depend on the dtype, and each dtype would be one more trace.
+    stride, traces = _trace_lengths(config, 2 if value_bytes == 2 or seq_len < _CPU_STRIDE else value_bytes)
+    costs = {name: [getattr(trace[layer], name) for trace in traces] for name in names}
+    return ForwardCosts(**{name: batch * _interpolate(costs[name], seq_len / stride) for name in names})
+
+
+def _interpolate(counts: list[int], strides: float) -> int:
+    """Return the value of a cost that is known at one, two and three strides.
+
+    >>> _interpolate([1, 4, 9], 10), _interpolate([10, 21, 30], 10), _interpolate([10, 20, 30], 0.5)
+    (100, 100, 5)
+    """
+    first, second, third = counts
+    if strides <= 1:
+        return round(first * strides)
+    curvature = first - 2 * second + third
+    if curvature <= 0:
+        return round(third * strides / 3)
+    return round(first + (strides - 1) * (second - first) + (strides - 1) * (strides - 2) / 2 * curvature)
+
+
+@dataclass(kw_only=True)
+class _Costs:
+    """The sums of one block in one trace; most are as in ``ForwardCosts``."""
+
+    flops: int = 0
+    weight_flops: int = 0
+    saved: int = 0
+    products: int = 0
+    largest: int = 0
+    inputs: int = 0
+
+
+@functools.lru_cache(maxsize=16)
+@torch.inference_mode(mode=False)  # a caller may be in it, and measuring needs autograd
+def _trace_lengths(config: TransformerConfig, value_bytes: int) -> tuple[int, list[Mapping[int, _Costs]]]:
+    """Return a stride, and the costs of the blocks at one, two and three times that length."""
+    limit = (config.learned_positions or 3 * _STRIDE) // 3
+    fake_mode = require_internal("torch._subclasses.FakeTensorMode", "plans of whole models")
+    with torch.device("cpu"), warnings.catch_warnings(action="ignore"):
+        for dtype in dict.fromkeys([_DTYPES[value_bytes], torch.float32]):  # the trial warns if one fails
+            # A model with a table of positions may have room only for the shorter lengths.
+            for stride, mode in ((_STRIDE, fake_mode), (_CPU_STRIDE, None), (_CPU_STRIDE // 8, None)):
+                with contextlib.suppress(TokenmillError), _without_logs():
+                    return min(stride, limit), _trace_thrice(config, dtype, min(stride, limit), mode)
+        return 1, _trace_thrice(config, torch.float32, 1, None)
+
+
+@contextlib.contextmanager
+def _without_logs() -> Iterator[None]:
+    """Hide the tracebacks that torch logs when an operation cannot run without values."""
+    before = logging.root.manager.disable
+    logging.disable(logging.ERROR)
+    try:
+        yield
+    finally:
+        logging.disable(before)
+
+
+def _trace_thrice(
+    config: TransformerConfig, dtype: torch.dtype, stride: int, fake_mode: Any
+) -> list[Mapping[int, _Costs]]:
+    trial = Trial(config, stride, dtype)
+    trial.module.train()
+    traces: list[Mapping[int, _Costs]] = []
+    for length in (stride, 2 * stride, 3 * stride):
+        ids = trial.draw_ids(1).repeat(1, 3 * stride)[:, :length]
+        with fake_mode(allow_non_fake_inputs=True) if fake_mode else contextlib.nullcontext():
+            traces.append(_Tracer(trial).run(ids))
+    return traces
+
+
+class _FusedAttention(torch.autograd.Function):
+    """Saves what the attention kernels of a GPU save, and computes nothing."""
+
+    @staticmethod
+    def forward(ctx: Any, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> Tensor:
+        batch, num_heads, length, _ = query.shape
+        mixed = query.new_zeros(batch, length, num_heads, value.shape[-1]).transpose(1, 2)
+        ctx.save_for_backward(query, key, value, mixed, query.new_zeros(query.shape[:3], dtype=torch.float32), mask)
+        return mixed
+
+
+class _WithFusedAttention(TorchFunctionMode):
+    def __init__(self, attend: Callable[..., Tensor]) -> None:
+        super().__init__()
+        self._attend = attend
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is functional.scaled_dot_product_attention:
+            func = self._attend
+        return func(*args, **(kwargs or {}))
+
+
+class _Tracer:
+    """Adds up the costs of one forward pass, by the block that is running."""
+
+    def __init__(self, trial: Trial) -> None:
+        self._trial = trial
+        self._costs: dict[int, _Costs] = defaultdict(_Costs)
+        self._running = [OUTSIDE_BLOCKS]
+        # Storages are compared as objects, since they may have no addresses.
+        tensors = (*trial.module.parameters(), *trial.module.buffers())
+        self._weights = {value.untyped_storage() for value in tensors}
+        self._counted = set(self._weights)
+
+    @property
+    def _now(self) -> _Costs:
+        return self._costs[self._running[-1]]
+
+    def run(self, ids: Tensor) -> Mapping[int, _Costs]:
+        blocks = blocks_of(self._trial.module)
+        with contextlib.ExitStack() as stack:
+            for block in set(blocks):
+                enter = functools.partial(self._enter, blocks.index(block))
+                stack.enter_context(block.register_forward_pre_hook(enter, with_kwargs=True))
+                stack.enter_context(block.register_forward_hook(self._leave))
+            stack.enter_context(torch.autograd.graph.saved_tensors_hooks(self._keep, lambda nothing: nothing))
+            with torch.enable_grad(), _WithFusedAttention(self._attend), StandIns(self._watch):
+                self._trial.call(ids, attend=PassAttention((self._attend, self._attend)))
+        return self._costs
+
+    def _enter(self, layer: int, block: nn.Module, args: Any, kwargs: Any) -> None:
+        self._running.append(layer)
+        values = (each for each in (*args, *kwargs.values()) if isinstance(each, Tensor) and each.requires_grad)
+        self._now.inputs += max((each.nbytes for each in values), default=0)
+
+    def _leave(self, *_: Any) -> None:
+        self._running.pop()
+
+    def _keep(self, value: Tensor) -> None:
+        storage = value.untyped_storage()
+        # A view of a weight may have a storage of its own here; that of a large one holds a single number.
+        is_weight = isinstance(value._base, nn.Parameter)
+        if storage not in self._counted and not is_weight:
+            self._counted.add(storage)
+            self._now.saved += storage.nbytes()
+
+    def _watch(self, name: str, args: Any, result: Any) -> None:
+        if not isinstance(result, Tensor):
+            return
+        self._now.largest = max(self._now.largest, result.numel())
+        if (factors := factors_of(name, args)) is not None:
+            flops = 2 * result.numel() * factors[0].shape[-1]
+            self._now.flops += flops
+            self._now.weight_flops += flops if name != "bmm" or not all(factors[1].stride()[-2:]) else 0
+            self._now.products += result.nbytes
+
+    def _attend(self, query: Tensor, key: Tensor, value: Tensor, attn_mask: Any = None, *_: Any, **__: Any) -> Tensor:
+        mask = None if attn_mask is None else attn_mask.to(query.dtype)
+        mixed: Tensor = _FusedAttention.apply(query, key, value, mask)  # type: ignore[no-untyped-call]  # torch's
+        self._now.flops += 2 * (query.numel() + mixed.numel()) * key.shape[-2]
+        self._now.products += mixed.nbytes
+        return mixed
+
+
+@functools.lru_cache(maxsize=16)
+@torch.inference_mode(mode=False)
+def list_cached_heads(config: TransformerConfig) -> tuple[tuple[int, int], ...]:
+    """Return the KV heads and their width, for each layer of a model's paged KV cache."""
+    if config.recurrent is not None:
+        return ()
+    with torch.device("cpu"), torch.no_grad():
+        trial = Trial(config, 0)
+        ids = trial.draw_ids(1)
+        options = plain_options(ids, config.sliding_window)
+        trial.run(ids, **options)
+    return tuple(options["attend"].shapes)
+
+
+@functools.lru_cache(maxsize=16)
+@torch.inference_mode(mode=False)
+def count_state(config: TransformerConfig) -> tuple[int, int]:
+    """Return the values of the state that a model keeps for any sequence, and those for each of its tokens."""
+    with torch.device("cpu"), torch.no_grad():
+        trial = Trial(config, 0)
+        if config.recurrent is None or "state" not in arguments_of(type(trial.module)):
+            return 0, 0
+        ids = trial.draw_ids(1)
+        counts = []
+        for length in (ids.shape[1] // 2, ids.shape[1] // 2 * 2):
+            state: dict[str, Any] = {}
+            trial.run(ids[:, :length], state=state)
+            counts.append(_count_values(state, set()))
+    return max(0, 2 * counts[0] - counts[1]), max(0, counts[1] - counts[0]) // (ids.shape[1] // 2)
+
+
+def _count_values(held: Any, seen: set[int]) -> int:
+    if id(held) in seen or isinstance(held, nn.Module | type):
+        return 0
+    seen.add(id(held))
+    if isinstance(held, Tensor):
+        return held.numel()
+    if isinstance(held, Mapping):
+        parts = held.values()
+    else:
+        parts = held if isinstance(held, list | tuple) else getattr(held, "__dict__", {}).values()
+    return sum(_count_values(each, seen) for each in parts)

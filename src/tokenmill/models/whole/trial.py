@@ -1,0 +1,312 @@
+"""Trials of a whole model on the CPU, with fresh random weights, before anything is queued.
+
+They find the mistakes that would otherwise give a wrong model in silence. A model that passes gives the same
+result for every microbatch size, with FSDP and with recomputation, and when it is decoded.
+"""
+
+import functools
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
+
+from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.kernels.attention import attention
+from tokenmill.models.parameters import fill_buffers
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.whole.attention import PassAttention
+from tokenmill.models.whole.kinds import OwnModule, arguments_of
+from tokenmill.models.whole.model import call_module
+from tokenmill.models.whole.stand_ins import (
+    MAX_REAL_VALUES,
+    Observation,
+    StandIns,
+    fill_stand_ins,
+    observing,
+    plain_options,
+    random_ids,
+    without_saving,
+)
+from tokenmill.models.whole.tensors import blocks_of, name_tensors, root_of
+
+__all__: list[str] = []
+
+MAX_TRIAL_LEN = 512
+_MIN_TRIAL_LEN = 12
+_TOLERANCE = 2e-4
+"""Relative difference of a token's state that other shapes of matmuls explain, in float32."""
+_LEAK_TOLERANCE = 1e-5
+"""The same if only the values of other tokens differ, which changes the shapes of experts' matmuls alone."""
+_NUM_TRIES = 3
+"""A rounding can change the choice of a router. A fault shows with every text, and that does not."""
+_ROUTERS = {"gate", "router"}
+
+
+def are_close(found: Tensor, expected: Tensor, tolerance: float = _TOLERANCE) -> bool:
+    """Return whether each vector along the last dim is near its expected value, and finite."""
+    if found.shape != expected.shape:
+        return False
+    distances = torch.linalg.vector_norm(found.float() - expected.float(), dim=-1)
+    return bool((distances <= tolerance * torch.linalg.vector_norm(expected.float(), dim=-1) + 1e-12).all())
+
+
+class Trial:
+    """A whole model with stand-in weights. Each check raises ConfigError if the model fails it.
+
+    Attributes:
+        module: the model, in evaluation mode.
+    """
+
+    def __init__(self, config: TransformerConfig, length: int, dtype: torch.dtype = torch.float32) -> None:
+        assert config.whole is not None
+        self._config = config
+        self._kind = config.whole
+        self._length = min(max(length, _MIN_TRIAL_LEN), config.learned_positions or MAX_TRIAL_LEN, MAX_TRIAL_LEN)
+        self.module = self._kind.build_whole(config).eval()
+        fill_stand_ins(root_of(self.module), dtype)
+
+    def draw_ids(self, num_rows: int, seed: int = 0) -> Tensor:
+        """Return random texts of the trial's length."""
+        return random_ids(self._config.vocab_size, num_rows, self._length, seed)
+
+    def call(self, ids: Tensor, **options: Any) -> tuple[Tensor, Mapping[str, Tensor]]:
+        """Return hidden states and own losses; the caller has entered ``StandIns``."""
+        options = plain_options(ids, self._config.sliding_window) | options
+        try:
+            return call_module(self._kind, self.module, ids, "a trial on the CPU", **options)
+        except TokenmillError as error:
+            raise ConfigError(error.what, where=error.where, expected=error.expected, got=error.got, fix=error.fix) from error
+
+    def run(self, ids: Tensor, **options: Any) -> Tensor:
+        """Return the hidden states of some texts."""
+        with StandIns(), without_saving():
+            return self.call(ids, **options)[0].detach()
+
+    def refuse(self, what: str, fix: str, got: str = "") -> ConfigError:
+        """Return the error for a mistake of the model."""
+        if isinstance(self._kind, OwnModule):
+            mode = "training" if self.module.training else "evaluation"
+            where = f"{self._kind.source}, in {mode} mode"
+            return ConfigError(f"{self._kind.title} {what}", where=where, got=got, fix=fix)
+        fix = "take a decoder that generates text from left to right"
+        return ConfigError(f"{self._kind.title} {what}", where="config.json", got=got, fix=fix)
+
+    def _holds(self, check: Callable[[int], bool]) -> bool:
+        return any(check(seed) for seed in range(_NUM_TRIES))
+
+    def check_causal(self) -> None:
+        """Check that a token's state depends on the tokens up to it, and on nothing else."""
+        ids = self.draw_ids(1)
+        before = self._copy_small_tensors()
+        first = self.run(ids)
+        if not first.isfinite().all():
+            raise self.refuse("gives values that are not finite", "look for a division by zero, or a logarithm")
+        changed = [name for name, value in self._copy_small_tensors().items() if not value.equal(before.get(name, value))]
+        if changed:
+            fix = "let forward change no parameter and no buffer: ranks and recomputations would disagree"
+            raise self.refuse("changes its own tensors in forward", fix, changed[0])
+        if not are_close(self.run(ids), first, _LEAK_TOLERANCE):
+            fix = "set dropout to 0, and keep nothing from one call to the next"
+            raise self.refuse("draws random numbers or keeps state, which a resume would not repeat", fix)
+        if not self._holds(self._ignores_later_tokens):
+            fix = "mask attention causally, and pad a convolution on the left only"
+            raise self.refuse("reads later tokens, so its loss would be too low", fix)
+        if not self._holds(self._ignores_neighbours):
+            fix = "take no mean, norm or top-k over the batch or over all positions"
+            raise self.refuse("gives other results with other sequences or with padding in its batch", fix)
+
+    def _copy_small_tensors(self) -> dict[str, Tensor]:
+        tensors = root_of(self.module).state_dict() | dict(root_of(self.module).named_buffers())
+        return {name: value.nan_to_num() for name, value in tensors.items() if any(value.stride()) or not value.dim()}
+
+    def _ignores_later_tokens(self, seed: int) -> bool:
+        # Odd places, so that a leak within chunks of any even size shows.
+        cuts = sorted({1, self._length // 2 | 1, self._length - 1})
+        original, other = self.draw_ids(2, seed)
+        rows = torch.stack([original, *(torch.cat([original[:cut], other[cut:]]) for cut in cuts)])
+        expected = self.run(original.expand_as(rows))
+        found = self.run(rows)
+        pairs = enumerate(cuts, start=1)
+        return all(are_close(found[row, :cut], expected[row, :cut], _LEAK_TOLERANCE) for row, cut in pairs)
+
+    def _ignores_neighbours(self, seed: int) -> bool:
+        ids = self.draw_ids(2, seed)
+        with StandIns(), without_saving():
+            hidden, losses = self.call(ids)
+            alone, own_losses = self.call(ids[1:])
+        if losses.keys() != own_losses.keys():
+            return False
+        pairs = [(hidden, alone), *((losses[name], own_losses[name]) for name in losses)]
+        short = self._length // 2 - 1
+        pairs.append((hidden[:, :short], self.run(ids[1:, :short])))
+        return all(are_close(own.detach(), whole[1:].detach()) for whole, own in pairs)
+
+    def check_packing(self) -> None:
+        """Check that tokens meet only in ``attend``, and that the model takes their places from ``positions``."""
+        if not self._holds(self._packs):
+            fix = "let tokens meet only in attend, and take their places from positions; or remove the argument attend"
+            raise self.refuse("takes attend, but gives other results when texts are packed into a row", fix)
+
+    def _packs(self, seed: int) -> bool:
+        """Interleave the tokens of two texts, which also is what a batch of decoded sequences looks like."""
+        ids = self.draw_ids(2, seed)
+        places = torch.arange(ids.numel())
+        distances = (places[:, None] - places) // 2
+        mask = (places[:, None] % 2 == places % 2) & (distances >= 0)
+        windowed = mask & (distances < (self._config.sliding_window or self._length))
+        full, local = (functools.partial(attention, mask=each) for each in (mask, windowed))
+        found = self.run(ids.t().reshape(1, -1), positions=places[None] // 2, attend=PassAttention((full, local)))
+        return are_close(found.view(-1, 2, found.shape[-1]).transpose(0, 1), self.run(ids))
+
+    @torch.no_grad()
+    def check_state(self) -> None:
+        """Check that a sequence that is continued piece by piece gives the results of the whole."""
+        if not self._holds(self._continues):
+            fix = "put new tensors into state for all that the next call needs; or remove the argument state"
+            raise self.refuse("gives other results with state than without", fix)
+
+    def _continues(self, seed: int) -> bool:
+        ids = self.draw_ids(1, seed)
+        for ends in ((1, 2, 3), (self._length - 6, self._length - 3, *range(self._length - 2, self._length + 1))):
+            state: dict[str, Any] = {}
+            pieces = [
+                self.run(ids[:, start:end], positions=torch.arange(start, end)[None], state=state)
+                for start, end in zip((0, *ends), ends, strict=False)
+            ]
+            if not are_close(torch.cat(pieces, dim=1), self.run(ids)[:, : ends[-1]]):
+                return False
+        return True
+
+    def observe(self) -> tuple[Observation, set[Any]]:
+        """Return what a pass uses, and the autograd nodes on which its results depend."""
+        with torch.enable_grad(), without_saving(), observing(root_of(self.module)) as seen:
+            hidden, losses = self.call(self.draw_ids(1)[:, :_MIN_TRIAL_LEN])
+        nodes: set[Any] = set()
+        waiting = [each.grad_fn for each in (hidden, *losses.values())]
+        while waiting:
+            if (node := waiting.pop()) is not None and node not in nodes:
+                nodes.add(node)
+                waiting += [each for each, _ in node.next_functions]
+        return seen, nodes
+
+    def check_blocks(self) -> None:
+        """Check that a block's parameters are read only while it is called, which is when FSDP has them."""
+        seen, _ = self.observe()
+        blocks = blocks_of(self.module)
+        if not any(block in seen.outputs for block in blocks):
+            raise self.refuse("calls none of its layers", "call each block as in x = block(x)")
+        for name, (place, *_) in name_tensors(self.module).items():
+            if not name.startswith("layers.") or not place.value.requires_grad:
+                continue
+            block = blocks[int(name.split(".")[1])]
+            outermost = (next((each for each in stack if each in blocks), None) for stack in seen.readers.get(place.value, ()))
+            if any(each is not block for each in outermost):
+                fix = "move that computation into the block's forward, or the parameter out of self.layers"
+                raise self.refuse("reads a block's parameter outside the call of that block", fix, place.path)
+
+
+def try_whole_model(config: TransformerConfig, seq_len: int) -> tuple[str, ...]:
+    """Try a custom module in both modes, and return warnings; raises ConfigError for a mistake."""
+    return _try_cached(config, min(seq_len, MAX_TRIAL_LEN)) if isinstance(config.whole, OwnModule) else ()
+
+
+@functools.lru_cache(maxsize=16)
+@torch.inference_mode(mode=False)
+def _try_cached(config: TransformerConfig, length: int) -> tuple[str, ...]:
+    trial = Trial(config, length)
+    parts: Any = trial.module
+    if (parts.head.weight is parts.embed.weight) != config.tied_embeddings:
+        fix = "write `if config.tied_embeddings: self.head.weight = self.embed.weight` in its constructor"
+        raise trial.refuse("ties its head in another way than the config", fix, f"tied_embeddings: {config.tied_embeddings}")
+    arguments = arguments_of(type(trial.module))
+    for is_training in (True, False):
+        trial.module.train(is_training)
+        trial.check_causal()
+        trial.check_blocks()
+        if "attend" in arguments:
+            trial.check_packing()
+    if "state" in arguments and "attend" not in arguments:
+        trial.check_state()
+    trial.module.train()
+    if config.num_parameters <= MAX_REAL_VALUES and not _recomputes_alike(config, trial):
+        fix = "pass values between blocks as arguments and results, not in attributes or global variables"
+        raise trial.refuse("gives other gradients when its blocks are recomputed", fix)
+    return (*_warn_of_unused(trial), *_warn_of_bfloat16(config))
+
+
+def _recomputes_alike(config: TransformerConfig, trial: Trial) -> bool:
+    with torch.device("meta"):
+        model = Transformer(config)
+    fill_buffers(model, torch.device("cpu"))
+    stored = model.state_dict()
+    named = name_tensors(trial.module)
+    model.load_state_dict({name: named[name][0].value.detach().view(stored[name].shape) for name in stored}, assign=True)
+    gradients = []
+    for through in (None, functools.partial(checkpoint, use_reentrant=False)):
+        with torch.enable_grad():
+            hidden = model(trial.draw_ids(2)[:, :_MIN_TRIAL_LEN], through=through)
+            loss = sum(model.take_own_losses().values(), hidden.sin().sum())
+        try:
+            found = torch.autograd.grad(loss, list(model.parameters()), allow_unused=True)
+        except RuntimeError as error:
+            if through is None:
+                raise trial.refuse("fails in its backward pass", "look for an in-place operation", str(error)) from error
+            return False
+        gradients.append(torch.cat([each.flatten() for each in found if each is not None]))
+    return are_close(*gradients)
+
+
+def _warn_of_unused(trial: Trial) -> Iterator[str]:
+    _, nodes = trial.observe()
+    reached = {node.variable for node in nodes if hasattr(node, "variable")}
+    head = set(trial.module.get_submodule("head").parameters())
+    names = [name for name, value in trial.module.named_parameters() if value.requires_grad and value not in reached | head]
+    if names:
+        yield f"{len(names)} parameters of the model got no gradient in a trial, such as {', '.join(names[:3])}"
+
+
+def _warn_of_bfloat16(config: TransformerConfig) -> Iterator[str]:
+    try:
+        trial = Trial(config, _MIN_TRIAL_LEN, torch.bfloat16)
+        trial.module.train()
+        trial.run(trial.draw_ids(1))
+    except ConfigError as error:
+        yield f"the model fails in bfloat16, the default on GPUs: {error.what} at {error.where}: {error.got}"
+
+
+@functools.lru_cache(maxsize=16)
+@torch.inference_mode(mode=False)
+def find_adaptable(config: TransformerConfig) -> frozenset[str]:
+    """Return the weights, as ``name_pattern`` gives them, of the linear layers on which an adapter would learn.
+
+    That is not so if the model reads a layer's weight without calling the layer, or if no gradient reaches it.
+    Routers are left out, and so is the projection after a state space layer, which PEFT refuses.
+    """
+    with torch.device("cpu"):
+        trial = Trial(config, _MIN_TRIAL_LEN)
+        seen, nodes = trial.observe()
+    found: dict[str, bool] = {}
+    for name, (place, *_) in name_tensors(trial.module).items():
+        if not isinstance(place.owner, nn.Linear) or place.value not in seen.readers:
+            continue
+        is_called = all(stack[-1:] == (place.owner,) for stack in seen.readers[place.value])
+        learns = any(node in nodes for node in seen.outputs.get(place.owner, ()))
+        parent = root_of(trial.module).get_submodule(".".join(place.path.split(".")[:-2]))
+        is_refused = name.endswith(".out_proj.weight") and hasattr(parent, "A_log")
+        is_router = not _ROUTERS.isdisjoint(name.split(".")) and not isinstance(config.whole, OwnModule)
+        is_fit = is_called and learns and not is_refused and not is_router
+        found[name_pattern(name)] = found.get(name_pattern(name), True) and is_fit
+    return frozenset(name for name, is_fit in found.items() if is_fit)
+
+
+def name_pattern(name: str) -> str:
+    """Return a name without its numbers: a short text does not reach every expert.
+
+    >>> name_pattern("layers.3.mlp.experts.17.up.weight")
+    'layers.*.mlp.experts.*.up.weight'
+    """
+    return re.sub(r"(?<=\.)\d+(?=\.)", "*", name)
