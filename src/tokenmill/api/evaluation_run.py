@@ -21,6 +21,7 @@ from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
 from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.inputs.model_names import hub_name, path_or_hub
 from tokenmill.executors.inputs.other_runs import results_of
+from tokenmill.executors.inputs.options import split_options
 from tokenmill.executors.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
 from tokenmill.executors.record.files import is_run
 from tokenmill.executors.record.originals import find_run_with_tokenizer
@@ -231,13 +232,15 @@ def _locate(place: str, tokenizer: str, *, is_dry_run: bool) -> tuple[str, str]:
         if not tokenizer:
             tokenizer = _last(find_run_with_tokenizer(run), "tokenizer", "name it: --tokenizer PATH")
         return checkpoint, tokenizer
-    found = fetch_model(path_or_hub(place), place, is_dry_run=is_dry_run)
+    location, options = split_options(place)
+    implementation = options.implementation or "auto"
+    found = fetch_model(path_or_hub(location), place, is_dry_run=is_dry_run, implementation=implementation)
     url = storage.absolute(found)
     if not storage.list_files(url):
         raise InputError("no model here", where=place, got="no such file or folder", fix="check the path")
     refuse_adapter(url, place)
     if tokenizer or is_external(url) or not storage.exists(storage.join(url, "index.json")):
-        return found, tokenizer
+        return found + place.removeprefix(location), tokenizer
     beside = storage.join(url.rstrip("/").rpartition("/")[0], "tokenizer")
     if not storage.list_files(beside):
         raise InputError("a checkpoint without its tokenizer", where=place, fix="name it: --tokenizer PATH")

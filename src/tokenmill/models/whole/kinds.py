@@ -119,8 +119,9 @@ class TransformersModel(WholeKind):
     """Its parts that text does not reach, such as encoders of images. They are kept, and never trained."""
     attention: bool = False
     """Whether it gives the same results with tokenmill's attention, packing and KV cache."""
-    cache: bool = False
-    """Whether, without these, it decodes rightly from a cache of its own."""
+    cache: str = ""
+    """Without these, how it decodes rightly from a cache of its own. counts: the cache gives the position;
+    takes_positions: the model must be given it; empty: in no way, so it reads the whole text for each token."""
     code: str = ""
     """Its remote code, as a JSON object from file names to their text."""
 

@@ -28,6 +28,7 @@ from tokenmill.models.whole.tensors import list_places
 __all__: list[str] = []
 
 _IMPLEMENTATION = "tokenmill"
+_MAX_COMPUTED_VALUES = 1 << 24
 _CACHE_NAMES = ("past_key_values", "cache_params", "state")
 """The names under which the families of transformers take and return their caches."""
 _POSITION_ARGUMENTS = ("position_ids", "cache_position")
@@ -61,6 +62,9 @@ def build_published(
         _widen_tensors(model)
     with torch.device("cpu"), torch.random.fork_rng(devices=[]), torch.inference_mode(mode=False):
         model.initialize_weights()  # as from_pretrained does; it skips the tensors that are marked as loaded
+    for place in list_places(model):
+        if place.is_stored and not place.value.is_meta and place.value.isnan().any():
+            place.table[place.attribute] = place.value.to("meta")
     keep_cpu_fallbacks(model)
     if kind.names and digest_names(model) != kind.names:
         raise FormatError(
@@ -111,9 +115,11 @@ def _widen_tensors(model: Any) -> None:
             value.data = value.data.float()
         if dtype == torch.float32 or (dtype.is_floating_point and any(re.search(e, place.path) for e in strict)):
             vars(place.owner)["exact"] = (*getattr(place.owner, "exact", ()), place.attribute)
-        if place.is_stored:
+        # A stored buffer may be a causal mask, which a trial could not replace by random values.
+        is_computed = value.is_floating_point() and not isinstance(value, nn.Parameter)
+        if place.is_stored and not (is_computed and value.numel() <= _MAX_COMPUTED_VALUES):
             vars(value)["_is_hf_initialized"] = True
-        elif value.is_meta:  # NaN shows in the trial if transformers does not compute it
+        elif value.is_meta:  # NaN shows if transformers does not compute it
             fill = torch.nan if value.is_floating_point() else 0
             place.table[place.attribute] = torch.full_like(value, fill, device="cpu")
 
@@ -198,7 +204,7 @@ class TransformersModule(nn.Module):
     ) -> Tensor:
         """Return the input [B, S, H] of the output layer."""
         if state is not None:
-            return self._continue(ids, state)
+            return self._continue(ids, positions, state)
         if not self._kind.attention:
             return self._run(input_ids=ids, use_cache=False)[0]
         assert attend is not None
@@ -213,15 +219,16 @@ class TransformersModule(nn.Module):
         output = self.published(**arguments, return_dict=True)
         return self._head_input.found.pop(), output
 
-    def _continue(self, new: Tensor, state: dict[str, Any]) -> Tensor:
+    def _continue(self, new: Tensor, positions: Tensor | None, state: dict[str, Any]) -> Tensor:
         ids = torch.cat([state["ids"], new], dim=1) if state else new
         held = state.get("cache") or _HeldCache()
         # Many recurrent families of transformers continue from a cache only with a single token.
         if new.shape[1] == 1 and held.length == ids.shape[1] - 1:
             held.length = -1
-            hidden, output = self._run(input_ids=new, use_cache=True, **held.arguments)
+            more = {"position_ids": positions} if self._kind.cache == "takes_positions" else {}
+            hidden, output = self._run(input_ids=new, use_cache=True, **held.arguments, **more)
         else:
-            hidden, output = self._run(input_ids=ids, use_cache=self._kind.cache)
+            hidden, output = self._run(input_ids=ids, use_cache=bool(self._kind.cache))
         caches = {name: output[name] for name in _CACHE_NAMES if name in output}
         state["ids"] = ids
         state["cache"] = _HeldCache(caches, ids.shape[1]) if caches and self._kind.cache else _HeldCache()
@@ -242,7 +249,9 @@ class _Mask:
     has_window: bool
 
 
-def _make_mask(*, mask_function: Callable[..., Any], local_size: int | None = None, **_: Any) -> _Mask:
+def _make_mask(*, mask_function: Callable[..., Any], local_size: int | None = None, **_: Any) -> _Mask | None:
+    if local_size == 0:  # some families make the mask of a window that no block has
+        return None
     if (watcher := mask_watcher.get()) is not None:
         watcher(mask_function, local_size or 0)
     return _Mask(_attend.get(), has_window=bool(local_size))

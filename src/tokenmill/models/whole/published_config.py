@@ -40,6 +40,7 @@ __all__: list[str] = []
 
 MAX_CODE_BYTES = 2_000_000
 """Remote code of a model, which each of its checkpoints holds."""
+_ANOTHER_MODEL = "take another model; to evaluate this one, serve it with another program and give its endpoint"
 _TRIAL_LEN = 24
 _UNKNOWN_SEQ_LEN = 2048
 _PADDING_UNIT = 16
@@ -71,7 +72,8 @@ def describe_model(content: Mapping[str, Any], where: str) -> tuple[TransformerC
     except (MissingExtraError, VersionError):
         raise
     except TokenmillError as error:
-        raise FormatError(error.what, where=where, expected=error.expected, got=error.got, fix=error.fix) from error
+        fix = error.fix if isinstance(error, FormatError) else _ANOTHER_MODEL
+        raise FormatError(error.what, where=where, expected=error.expected, got=error.got, fix=fix) from error
     except Exception as error:  # the code of any family runs here
         raise FormatError(
             f"transformers cannot run {content.get('model_type')} on token ids alone",
@@ -146,10 +148,7 @@ def _describe(text: str, code: str) -> tuple[TransformerConfig, int]:
 
 
 def _unsupported(kind: TransformersModel, reason: str) -> FormatError:
-    return FormatError(
-        f"the model {kind.model_type} {reason}",
-        fix="take another model; to evaluate this one, serve it with another program and give its endpoint",
-    )
+    return FormatError(f"the model {kind.model_type} {reason}", fix=_ANOTHER_MODEL)
 
 
 def _probe_head(kind: TransformersModel, model: Any, ids: Tensor) -> tuple[float, float]:
@@ -218,16 +217,18 @@ def _choose_decoding(config: TransformerConfig, kind: TransformersModel, ids: Te
     """Return the config with the fastest way to decode that gives the model's own results."""
     own = Trial(config, _TRIAL_LEN)
     own.check_causal()
-    with contextlib.suppress(TokenmillError):
+    own.check_blocks()
+    with contextlib.suppress(Exception):  # families refuse another attention in many ways
         attending = _with_attention(replace(config, transformers=replace(kind, attention=True)), ids)
         trial = Trial(attending, _TRIAL_LEN)
         if are_close(trial.run(ids), own.run(ids)):
             trial.check_packing()
             return attending
-    cached = replace(config, transformers=replace(kind, cache=True))
-    with contextlib.suppress(TokenmillError):
-        Trial(cached, _TRIAL_LEN).check_state()
-        return cached
+    for cache in ("counts", "takes_positions"):
+        cached = replace(config, transformers=replace(kind, cache=cache))
+        with contextlib.suppress(TokenmillError):
+            Trial(cached, _TRIAL_LEN).check_state()
+            return cached
     return config
 
 

@@ -59,7 +59,8 @@ def read_tensors(config: TransformerConfig, weights: WeightSource, where: str) -
                 _check_tied(value, next(each for at, each in read_from[name]().items() if names[at] == name), f"{where}, {path}")
                 continue
             read_from[name] = convert
-            value = check_finite(value, where=f"{where}, {path}")
+            if not name.startswith("other."):  # encoders may store infinity as a limit
+                check_finite(value, where=f"{where}, {path}")
             yield name, value.reshape(stored_shape(value)).contiguous()
     if missing := [paths[0] for name, paths in list_paths(config).items() if name not in read_from]:
         more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""

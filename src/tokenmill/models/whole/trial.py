@@ -92,8 +92,7 @@ class Trial:
             mode = "training" if self.module.training else "evaluation"
             where = f"{self._kind.source}, in {mode} mode"
             return ConfigError(f"{self._kind.title} {what}", where=where, got=got, fix=fix)
-        fix = "take a decoder that generates text from left to right"
-        return ConfigError(f"{self._kind.title} {what}", where="config.json", got=got, fix=fix)
+        return ConfigError(f"{self._kind.title} {what}", where="config.json", got=got)
 
     def _holds(self, check: Callable[[int], bool]) -> bool:
         return any(check(seed) for seed in range(_NUM_TRIES))
