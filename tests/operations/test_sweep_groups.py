@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 import tokenmill
 from tokenmill.cli import app
 from tokenmill.executors.job import Task
-from tokenmill.operations.seed_statistics import standard_error, welch_p_value
-from tokenmill.operations.sweep_groups import describe_verdict, group_seeds
+from tokenmill.operations.seeds.groups import describe_verdict, group_seeds
+from tokenmill.operations.seeds.significance import standard_error, welch_p_value
 
 RATE = "jobs.train.config.rate"
 SEED = "jobs.train.config.seed"

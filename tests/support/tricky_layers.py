@@ -194,3 +194,17 @@ class ModeModule(nn.Linear):
 class Mode(FeedForward):
     def build(self, config, layer, layout):
         return ModeModule(config.hidden_size)
+
+
+class RoundingModule(nn.Linear):
+    """Has errors of a few units of bfloat16, which change with any token of the batch."""
+
+    def forward(self, input: Tensor) -> Tensor:
+        seed = 0 if input.is_meta else hash(float(input.detach().double().sum())) % 2**31
+        errors = torch.randn(input.shape, generator=torch.Generator().manual_seed(seed))
+        return super().forward(input) * (1 + errors / 64).to(input)
+
+
+class Rounding(FeedForward):
+    def build(self, config, layer, layout):
+        return RoundingModule(config.hidden_size, config.hidden_size)

@@ -19,12 +19,12 @@ from tokenmill.executors.gangs.logged_steps import read_logged_steps
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.sweep import Sweep, SweptJob, recorded_sweep
 from tokenmill.executors.run_state import diverged_jobs, folders_of, read_run
-from tokenmill.operations.sweep_groups import describe_verdict, group_seeds, is_seed
+from tokenmill.operations.seeds.groups import describe_verdict, group_seeds, is_seed
 from tokenmill.operations.tables import print_heading, print_table
 from tokenmill.telemetry import Report
 from tokenmill.values import nearest
 
-__all__ = ["list_winners", "print_sweep", "summarise_sweep"]
+__all__ = ["print_sweep", "summarise_sweep"]
 
 _DEFAULT_METRICS = ("heldout_loss", "loss")
 _PARAMETERS = "model_parameters"

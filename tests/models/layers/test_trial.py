@@ -9,7 +9,7 @@ from lib.parity_runs import MODELS
 from tokenmill import allowed_code
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers import trial
-from tokenmill.models.layers.idle_options import describe_idle_changes, describe_idle_options
+from tokenmill.models.layers.idle_options import describe_idle_options
 from tokenmill.models.layers.trial import try_layers
 
 BASE = replace(MODELS["llama tied"], num_layers=3)
@@ -104,11 +104,16 @@ def test_a_shared_module_is_called_so(period, place):
 def test_options_of_attention_without_attention_are_named():
     options = {"sliding_window": 4, "qk_norm": "head"}
     for config in (mixer(fault="none"), MODELS["mamba"]):
-        [warning] = describe_idle_options(replace(config, **options), None)
+        [warning] = describe_idle_options(replace(config, **options), {}, is_written=True)
         assert "no effect: qk_norm, rope_theta, sliding_window;" in warning
-        assert describe_idle_options(replace(config, **options), ["hidden_size"]) == ()
-        assert describe_idle_options(replace(config, **options, attention_layers=(1,)), None) == ()
-    [warning] = describe_idle_options(replace(mixer("Window"), **options), None)
+        assert describe_idle_options(replace(config, **options), {"norm_eps": 1e-6}, is_written=False) == ()
+        assert (
+            describe_idle_options(replace(config, **options, attention_layers=(1,)), {}, is_written=True)
+            == ()
+        )
+    [warning] = describe_idle_options(replace(mixer("Window"), **options), {}, is_written=True)
     assert "no effect: rope_theta;" in warning
-    [warning] = describe_idle_changes(BASE, {"mamba": MODELS["mamba"].mamba, "sliding_window": 4})
+    [warning] = describe_idle_options(
+        BASE, {"mamba": MODELS["mamba"].mamba, "sliding_window": 4}, is_written=False
+    )
     assert "no effect: sliding_window;" in warning

@@ -52,10 +52,10 @@ def test_experts_in_bfloat16_raise_no_alarm(capacity, tmp_path, inputs):
     train(tmp_path, inputs, replace(SOUND, experts=experts), dtype="bfloat16", heldout_every_steps=1)
 
 
-def test_rounding_that_changes_the_loss_in_every_probe_raises_no_alarm(tmp_path, inputs, monkeypatch):
-    generator = torch.Generator().manual_seed(0)
-    monkeypatch.setattr(causality, "_measure_change", lambda *_: 0.02 * torch.randn((), generator=generator))
-    train(tmp_path, inputs, SOUND, dtype="bfloat16", heldout_every_steps=1)
+def test_rounding_that_depends_on_later_tokens_raises_no_alarm(tmp_path, inputs):
+    """A CPU rounds each token alike whatever follows, so the layer adds such errors; the batch is tiny."""
+    model = replace(MODEL, num_layers=1, feed_forward={"kind": "tricky_layers.Rounding"})
+    train(tmp_path, inputs, model, dtype="bfloat16", num_steps=30, heldout_every_steps=1, microbatch_size=4)
 
 
 def test_a_sound_model_takes_one_probe_and_a_built_in_one_none(tmp_path, inputs, monkeypatch):

@@ -288,21 +288,25 @@ def check_blocks_apart(trials: Sequence[BlockTrial]) -> None:
 
     A pipeline stage would lack those, and recomputation and batched decoding would read other ones.
     """
-    inputs, others = trials[0].draw_inputs(0)
     for is_training in (True, False):
         with contextlib.ExitStack() as stack:
             for trial in trials:
                 stack.enter_context(trial.in_mode(is_training=is_training))
-            wanted = [trial.call(inputs) for trial in trials]
-            for trial, outputs in zip(trials, wanted, strict=True):
-                if not _are_identical(trial.call(inputs), outputs):
-                    trial.check_repeats()  # it may be the module's own state
-                    raise trial.refuse(
-                        "passes tensors between blocks, for example through a global variable",
-                        got="another result for the same input, after earlier blocks have had other inputs",
-                        fix=f"let a block read only its own input; to connect blocks, {WHOLE_MODEL_FIX}",
-                    )
-                trial.call(others)
+            _compare_after_other_inputs(trials)
+
+
+def _compare_after_other_inputs(trials: Sequence[BlockTrial]) -> None:
+    inputs, others = trials[0].draw_inputs(0)
+    wanted = [trial.call(inputs) for trial in trials]
+    for trial, outputs in zip(trials, wanted, strict=True):
+        if not _are_identical(trial.call(inputs), outputs):
+            trial.check_repeats()  # it may be the module's own state
+            raise trial.refuse(
+                "passes tensors between blocks, for example through a global variable",
+                got="another result for the same input, after earlier blocks have had other inputs",
+                fix=f"let a block read only its own input; to connect blocks, {WHOLE_MODEL_FIX}",
+            )
+        trial.call(others)
 
 
 def _are_identical(first: Tensor, second: Tensor) -> bool:

@@ -1,14 +1,14 @@
 """Options of attention in a model that has none, which a sweep would compare in vain."""
 
 import dataclasses
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.errors import TokenmillError
 from tokenmill.models.layers.protocol import Layer, load_with_torch
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["describe_idle_changes", "describe_idle_options"]
+__all__: list[str] = []
 
 _PREFIXES = ("attention_", "full_", "rope_")
 _OTHER_OPTIONS = (
@@ -25,13 +25,22 @@ _OTHER_OPTIONS = (
 """With the fields that have one of ``_PREFIXES``, the options that only attention reads."""
 
 
-def describe_idle_options(config: TransformerConfig, written: Collection[str] | None) -> tuple[str, ...]:
+def describe_idle_options(
+    config: TransformerConfig, changes: Mapping[str, Any], *, is_written: bool
+) -> tuple[str, ...]:
     """Return a warning if no block has attention, and options of it are set that no custom layer reads.
 
     Args:
-        config: the model.
-        written: the options that the user has set, unlike those of a preset or a checkpoint; None: all.
+        config: the model, or a stand-in for one whose sizes another job will choose.
+        changes: the user's ``model_changes``, which a stand-in lacks.
+        is_written: the user has written all options of the model, and not a preset or a checkpoint.
     """
+    names = {field.name for field in dataclasses.fields(config)}
+    try:
+        config = dataclasses.replace(config, **{name: changes[name] for name in names & changes.keys()})
+    except (TokenmillError, TypeError):  # they need other sizes, or have a value such as auto
+        if changes.get("attention_layers"):
+            return ()
     if any(config.attends(layer) for layer in range(config.num_layers)):
         return ()
     idle = {
@@ -40,8 +49,8 @@ def describe_idle_options(config: TransformerConfig, written: Collection[str] | 
         if field.name.startswith(_PREFIXES) or field.name in _OTHER_OPTIONS
         if getattr(config, field.name) != field.default
     }
-    if written is not None:
-        idle &= set(written)
+    if not is_written:
+        idle &= changes.keys()
     for kind in config.custom_layers:
         if idle:
             idle -= _find_read_names(kind, config)
@@ -51,15 +60,6 @@ def describe_idle_options(config: TransformerConfig, written: Collection[str] | 
         f"no block has attention, so these options of the model have no effect: {', '.join(sorted(idle))}; "
         "leave them out, or give blocks attention with attention_layers, such as [0]",
     )
-
-
-def describe_idle_changes(stand_in: TransformerConfig, changes: Mapping[str, Any]) -> tuple[str, ...]:
-    """Do as ``describe_idle_options`` for the changes of a model whose sizes another job will choose."""
-    try:
-        config = dataclasses.replace(stand_in, **changes)
-    except (TokenmillError, TypeError):  # they need other sizes, or a value such as auto is still open
-        return ()
-    return describe_idle_options(config, changes)
 
 
 def _find_read_names(kind: Layer, config: TransformerConfig) -> set[str]:

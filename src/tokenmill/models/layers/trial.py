@@ -79,15 +79,15 @@ def _try_layer(kind: Layer, config: TransformerConfig, seq_len: int) -> list[str
     size = kind.count_parameters(config, blocks[0])
     if size <= MAX_TRIED_PARAMETERS:
         BlockTrial(kind, config, blocks[0], seq_len).run_as_built()
-    if size * len(blocks) > _MAX_QUICK_PARAMETERS:
-        for narrow in _list_narrow_models(config):
-            try:
-                if kind.count_parameters(narrow, blocks[0]) * len(blocks) <= _MAX_TOTAL_PARAMETERS:
-                    return _try_blocks(kind, narrow, blocks, seq_len)
-            except BrokenRuleError:
-                raise
-            except TokenmillError:  # the layer may not allow this width; a real fault shows again below
-                continue
+    is_large = size * len(blocks) > _MAX_QUICK_PARAMETERS
+    for narrow in _list_narrow_models(config) if is_large else ():
+        try:
+            if kind.count_parameters(narrow, blocks[0]) * len(blocks) <= _MAX_TOTAL_PARAMETERS:
+                return _try_blocks(kind, narrow, blocks, seq_len)
+        except BrokenRuleError:
+            raise
+        except TokenmillError:  # the layer may not allow this width; a real fault shows again below
+            continue
     if size > MAX_TRIED_PARAMETERS:
         return [
             f"only the shapes of {kind.title} were checked, since it has {size:,} parameters; "

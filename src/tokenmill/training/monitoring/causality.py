@@ -23,7 +23,7 @@ from tokenmill.training.loader import Batch, Loader
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__ = ["check_causality", "has_custom_code"]
+__all__: list[str] = []
 
 _MIN_SEQUENCES = 4
 """Sequences of a probe over all ranks; a leak within chunks shows only at some cuts."""
@@ -93,12 +93,23 @@ def _read_batches(model: ParallelModel, loader: Loader, samples: range, probe: i
 
 def _measure_change(model: ParallelModel, batches: list[Batch], generator: torch.Generator) -> float:
     """Return the nats per token by which other ends raise the loss before them; equal on all ranks."""
-    pairs = [_cut(batch, generator) for batch in batches]
+    pairs = [_cut(_rotate(batch, generator), generator) for batch in batches]
     true = [model.local(batch) for batch, _ in pairs]
     changed = [model.local(batch) for _, batch in pairs]
     difference = all_reduce(model.evaluate(changed) - model.evaluate(true), model.layout.everyone)
     num_valid = torch.tensor(sum(batch.num_valid for batch in true), device=model.device)
     return float(difference.item() / max(1, all_reduce(num_valid, model.layout.data).item()))
+
+
+def _rotate(batch: Batch, generator: torch.Generator) -> Batch:
+    """Return the rows rotated by random distances; the borders of documents stay where they are.
+
+    The sign test needs independent probes. A small batch that came again unchanged would be rounded in the
+    same way each time, and if that happened to lower its loss, any other end would raise it.
+    """
+    num_rows, seq_len = batch.inputs.shape
+    places = (torch.arange(seq_len) + torch.randint(seq_len, (num_rows, 1), generator=generator)) % seq_len
+    return replace(batch, inputs=batch.inputs.gather(1, places), labels=batch.labels.gather(1, places))
 
 
 def _cut(batch: Batch, generator: torch.Generator) -> tuple[Batch, Batch]:

@@ -10,7 +10,7 @@ from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.continued import check_tensors, describe_changes, refuse_state_of_weights
-from tokenmill.models.layers.idle_options import describe_idle_changes, describe_idle_options
+from tokenmill.models.layers.idle_options import describe_idle_options
 from tokenmill.models.layers.named import BASES
 from tokenmill.models.origins import KnownModel, model_at, naming_job, positions_warning, token_inputs
 from tokenmill.models.presets import PRESETS, preset
@@ -123,8 +123,7 @@ def check_training(
             )
         layers = {name: values for name, values in (config.model_changes or {}).items() if name in BASES}
         model = config.model or dataclasses.replace(PRESETS[TrainerConfig.preset], **layers)
-        warnings += _check_custom_layers(config, model)
-        return Findings(warnings=warnings + describe_idle_changes(model, config.model_changes or {}))
+        return Findings(warnings=warnings + _check_custom_layers(config, model))
     spec = resolve_spec(config, request, tokenizer=found[0][1] if found else None)
     if start is not None and start.config is not None:
         warnings += _check_changes(config, spec.model, start, prefix)
@@ -134,7 +133,6 @@ def check_training(
         _check_sizes(spec.model, start, prefix, has_vocabulary=not spec.notes)
     if start is None or start.config is not None:
         warnings += _check_custom_layers(config, spec.model)
-        warnings += describe_idle_options(spec.model, None if config.model else config.model_changes or ())
         has_new_tokens = start is not None and start.has_new_tokens
         warnings += _check_rules(config, spec.model, prefix, has_new_tokens=has_new_tokens)
     if start is not None and not _extends_positions(spec.model, start):
@@ -145,13 +143,15 @@ def check_training(
 
 def _check_custom_layers(config: TrainerConfig, model: TransformerConfig) -> tuple[str, ...]:
     """Refuse custom layers that fail on the CPU or cannot mask documents, and return warnings."""
+    changes = config.model_changes or {}
     if not model.named_layers:
-        return ()
+        return describe_idle_options(model, changes, is_written=config.model is not None)
     from tokenmill.models.layers.trial import try_layers  # deferred: it imports torch
 
     if config.mask_documents and model.recurrent is not None:
         model.recurrent.require("masks_documents")
-    return try_layers(model, config.seq_len)
+    warnings = try_layers(model, config.seq_len)
+    return warnings + describe_idle_options(model, changes, is_written=config.model is not None)
 
 
 def _check_classes(config: TrainerConfig, vocab_size: int, job: str) -> tuple[str, ...]:

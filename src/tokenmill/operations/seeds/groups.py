@@ -6,9 +6,9 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill.operations.seed_statistics import standard_error, welch_p_value
+from tokenmill.operations.seeds.significance import standard_error, welch_p_value
 
-__all__ = ["MAX_P_VALUE", "describe_verdict", "group_seeds", "is_seed"]
+__all__: list[str] = []
 
 MAX_P_VALUE = 0.05
 """The best must differ from every other group at this level. All tests must pass, so none is corrected."""

@@ -4,7 +4,7 @@ import math
 import statistics
 from collections.abc import Sequence
 
-__all__ = ["standard_error", "welch_p_value"]
+__all__: list[str] = []
 
 _NUM_TERMS = 200
 """Depth of the continued fraction, which needs about the square root of the degrees of freedom."""
