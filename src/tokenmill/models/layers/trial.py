@@ -106,10 +106,10 @@ def _try_layer(kind: Layer, config: TransformerConfig, seq_len: int) -> list[str
 def _list_narrow_models(config: TransformerConfig) -> Iterator[TransformerConfig]:
     """Yield models with the same blocks and smaller widths, the narrowest first."""
     for width in [width for width in _NARROW_WIDTHS if width < config.hidden_size]:
-        sizes = {"hidden_size": width, "intermediate_size": min(config.intermediate_size, 2 * width)}
+        sizes: dict[str, Any] = {"hidden_size": width}
+        sizes["intermediate_size"] = min(config.intermediate_size, 2 * width)
         num_kv_heads = _NARROW_HEADS if config.num_kv_heads == config.num_heads else _NARROW_HEADS // 2
         heads = {"num_heads": _NARROW_HEADS, "num_kv_heads": num_kv_heads, "head_dim": width // _NARROW_HEADS}
-        changes: dict[str, Any]
         for changes in (sizes | heads, sizes):
             try:
                 narrow = replace(config, **changes)
