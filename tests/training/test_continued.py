@@ -26,6 +26,7 @@ from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.models.continued import continued_model
 from tokenmill.models.huggingface.convert import shapes_of
+from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.training import continued
 from tokenmill.training.checkpointing.pretrained import ModelExportConfig, export_model
@@ -92,6 +93,19 @@ def test_a_written_default_holds_and_plan_and_job_print_it(sizes, given, tmp_pat
     outcome = one(tmp_path / "job", given, replace(config, num_steps=2, schedule=CONFIG.schedule))
     assert saved(tmp_path / "job").state.model == plain(replace(QWEN, rope_theta=10_000.0))
     assert change in str(outcome.figures)
+
+
+def test_plan_and_job_name_a_published_balance_loss(inputs, tmp_path, caplog):
+    losses = {"router_aux_loss_coef": 0.02}
+    experts = ExpertsConfig(num_experts=4, num_active=1, intermediate_size=16, published_losses=losses)
+    model = replace(MODEL, experts=experts, model_type="mixtral")
+    given = inputs | {"checkpoint": write_import(tmp_path / "start", model)}
+    path, fix = write_recipe(tmp_path, given), "jobs.train.config.model_changes.experts.balance_loss=0.01"
+    assert f"router_aux_loss_coef 0.02 is not applied. To change that: --set {fix}" in plan(path)
+    assert "is not applied" not in plan(path, "--set", fix)
+    one(tmp_path / "job", given, changed(model=None, num_steps=2))
+    assert "neither a balance loss nor a bias" in caplog.text
+    assert saved(tmp_path / "job").state.model == plain(model)
 
 
 @pytest.mark.parametrize(

@@ -14,12 +14,13 @@
 To add a model family:
 
 1. Add a ``Family`` to ``huggingface.family_table.FAMILIES``, under its ``model_type``. This is all that a
-   combination of existing options needs. Put it last: export takes the first family that fits.
+   combination of existing options needs. Put it last: a model from scratch takes the first that fits.
 2. If it computes something new, add an option to ``TransformerConfig`` and use it in the layer. List new
    parameters in ``parameter_shapes``; map an option that spans several keys in ``family_options``. A new
    kind of mixer is a class in ``layers/`` and a field of the config.
 3. For GGUF, add an ``Architecture`` to ``gguf.table.ARCHITECTURES``, with what llama.cpp loads under it.
-4. Compare it with transformers in tests/models/huggingface/test_convert.py.
+4. Compare it with transformers in tests/models/huggingface/test_convert.py, and add the options of a
+   published model to tools/lib/published_configs.yaml.
 
 >>> import torch
 >>> from tokenmill.models.presets import preset

@@ -27,7 +27,6 @@ __all__ = [
     "is_model_pin",
     "model_pins",
     "refuse_state_of_weights",
-    "without_origin",
 ]
 
 REQUIRED_SIZES = frozenset(

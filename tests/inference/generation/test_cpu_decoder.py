@@ -37,6 +37,7 @@ def engine(weights="", **options: object) -> Engine:
         {"qk_norm": "head", "head_dim": 80},
         {"qk_norm": "all", "weights": "nf4"},
         {"weights": "int4"},
+        {"model_type": "phi3"},
         {"qkv_bias": True, "tied_embeddings": False, "rope_dim": 4},
         {"rope_scaling": "llama3", "rope_factor": 4.0, "rope_original_seq_len": 32},
         {

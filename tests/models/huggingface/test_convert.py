@@ -634,7 +634,7 @@ def test_damaged_folders(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"output_bias": True}, "output_bias True"),
+        ({"output_bias": True, "qk_norm": "head"}, "output_bias True"),
         ({"experts": replace(SMALL_EXPERTS, shared_intermediate_size=8)}, "shared_intermediate_size=8"),
         ({"experts": replace(SMALL_EXPERTS, bias_rate=0.1)}, r"bias_rate=0\.1"),
         ({"mamba": MambaConfig(num_heads=8, head_dim=8)}, "MambaConfig"),

@@ -13,7 +13,7 @@ from tokenmill.values import plain
 EXPERTS = {"num_experts": 4, "num_active": 2, "intermediate_size": 32}
 MAMBA = {"intermediate_size": 0, "mamba": {"num_heads": 4, "head_dim": 16, "state_size": 8}}
 HYBRID = {"mamba": MAMBA["mamba"], "attention_layers": [1]}
-DROPPING = {"experts": EXPERTS | {"capacity_factor": 1.5}}
+DROPPING = {"experts": EXPERTS | {"capacity_factor": 1.5, "balance_loss": 0.01}}
 ENTRIES = {
     "export": ("training.checkpointing.pretrained.run_export", ["tokenizer"]),
     "round": ("inference.quantization.gptq.run", ["tokens"]),

@@ -112,7 +112,6 @@ ARCHITECTURES: Mapping[str, Architecture] = MappingProxyType(
             options={"norms": "after", "qk_norm": "all"}, window_every=4, window_theta=None
         ),
         "phi3": Architecture(
-            options={"model_type": "phi3"},  # its options alone may be those of Llama
             rotates_part=True,
             has_longrope=True,
             names={
