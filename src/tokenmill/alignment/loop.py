@@ -4,6 +4,7 @@ A step is a function of its number and of what a checkpoint holds: batches and s
 number. So an attempt that is killed anywhere resumes to the same bits.
 """
 
+import contextlib
 import math
 import sys
 import time
@@ -143,7 +144,11 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
         with collecting_together(model.device) as collect_garbage:
             _run_steps(config, session, method, saver, monitor, collect_garbage)
         # Merged weights may be a thousand times the size of a checkpoint of adapters.
-        with task.doing("result", "the result"), saver.watch.status.timing("checkpoints"):
+        with (
+            task.doing("result", "the result"),
+            saver.watch.status.timing("checkpoints"),
+            method.updaters[0].evaluating(),
+        ):
             _hand_over(session, method.updaters[0], method.num_steps)
         saver.watch.status.write()
         monitor.hand_over()
@@ -210,6 +215,7 @@ def _step(
         with (
             session.task.doing("evaluation", f"the evaluation after step {step}"),
             watch.status.timing("evaluation"),
+            method.updaters[0].evaluating(),
         ):
             record |= {f"heldout_{name}": value for name, value in method.evaluate().items()}
     return record
@@ -258,8 +264,13 @@ class _Saver:
             method = self._method
             self.saved_step = step
             counters = {"method": method.state, "updaters": [each.counters() for each in method.updaters]}
-            with self._task.doing("saving", f"the save after step {step}"), self.watch.saving(step):
+            with (
+                self._task.doing("saving", f"the save after step {step}"),
+                self.watch.saving(step),
+                contextlib.ExitStack() as stack,
+            ):
                 for updater in method.updaters:
+                    stack.enter_context(updater.evaluating())
                     updater.model.finish_update()
                 self.progress.save(self._held, step=step, consumed_tokens=0, counters=counters)
 

@@ -1,6 +1,7 @@
 """The optimizer of a model, with its schedule, clipping and guard."""
 
-from collections.abc import Mapping
+import contextlib
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -13,6 +14,7 @@ from tokenmill.training.checkpointing.masters import load_masters
 from tokenmill.training.checkpointing.saving import LocalTensor, local_tensors
 from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.optimization.update import GuardedOptimizer
+from tokenmill.training.optimization.weights import MasterWeights
 from tokenmill.training.schedules.lr import LearningRateSchedule, learning_rate
 
 __all__ = ["Updater"]
@@ -41,8 +43,14 @@ class Updater:
         # a short training whose every step is skipped must fail, and not hand over the model unchanged
         guard = GuardConfig(max_skipped_steps=min(num_steps - 1, GuardConfig.max_skipped_steps))
         self._guarded = GuardedOptimizer(
-            model.buckets, config.optimizer, guard, model.layout.everyone, model=model.config
+            model.buckets,
+            config.optimizer,
+            guard,
+            model.layout.everyone,
+            model=model.config,
+            peak_learning_rate=config.learning_rate,
         )
+        self._weights = MasterWeights(model, self._guarded.optimizer)
         load_masters(model.source, local_tensors(model.buckets, self._guarded.optimizer))
         self._schedule = LearningRateSchedule(  # in steps: examples differ in length
             shape=config.schedule,
@@ -75,6 +83,15 @@ class Updater:
         skipped = {} if verdict == "take" else {"skipped": 1.0}
         return {**metrics, "gradient_norm": norm, "learning_rate": rate, **skipped}
 
+    @contextlib.contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """Hold the weights to measure, save and hand over, as ``MasterWeights.evaluating`` does."""
+        if self._guarded.optimizer.has_modes:
+            for buckets in self.model.buckets:
+                buckets.start_step()  # the weights travel in their memory, which sampling may have freed
+        with self._weights.evaluating():
+            yield
+
     def held(self) -> list[LocalTensor]:
         """Return the learning weights and their moments, for a checkpoint; a value model's have a prefix."""
         self.model.finish_update()
@@ -87,5 +104,6 @@ class Updater:
         return self._guarded.counters()
 
     def restore(self, counters: Mapping[str, Any]) -> None:
-        """Resume from ``counters``."""
+        """Resume from ``counters``, after the tensors of ``held`` are loaded."""
         self._guarded.restore(counters)
+        self._weights.resume_training()

@@ -149,10 +149,12 @@ def _find_class(name: str) -> type[Any]:
 def _arguments(cls: type[Any]) -> typing.Iterator[dict[str, str]]:
     """The same as ``_fields`` for an optimizer, with the meanings under ``Args:`` in its docstring."""
     text = f"{cls.__doc__ or ''}\n\n{cls.__init__.__doc__ or ''}"
-    for name, (hint, default) in options_of(cls).items():
+    for name, (hint, default, is_inherited) in options_of(cls).items():
         found = re.search(rf"^( +){name}(?: \(.*?\))?:(.*(?:\n\1 +\S.*)*)", text, re.MULTILINE)
         meaning = " ".join(found[2].split()) if found else ""
         is_required = default is inspect.Parameter.empty
+        if is_required and is_inherited:  # such as the argument defaults of a base class
+            continue
         yield {
             "name": name,
             "type": hint.__name__ if isinstance(hint, type) else str(hint).replace("typing.", ""),

@@ -45,10 +45,16 @@ class HookRunner:
     def __init__(self, hook: Hook | None, task: Task, tracker: Tracker, num_steps: int) -> None:
         self._hook, self._task, self._tracker, self._num_steps = hook, task, tracker, num_steps
 
+    def is_due(self, step: int) -> bool:
+        """Return whether there is a hook to call after this step."""
+        if self._hook is None or not step:
+            return False
+        return step % self._hook.every_steps == 0 or step == self._num_steps
+
     def after(self, step: int, model: ParallelModel) -> Mapping[str, Number]:
         """Call the hook if it is due after this step, and return its metrics; its exceptions propagate."""
         hook = self._hook
-        if hook is None or not step or (step % hook.every_steps and step != self._num_steps):
+        if hook is None or not self.is_due(step):
             return {}
         gpus = [model.device] if model.device.type == "cuda" else []
         with (

@@ -6,7 +6,7 @@ sum over data parallel ranks ──► norm over all ranks, clip ──► optim
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -19,7 +19,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, all_reduce
 from tokenmill.parallel.data_parallel import finish_step
 from tokenmill.parallel.devices import choose_dtype
-from tokenmill.training.checkpointing.saving import LocalTensor, local_buffers, local_tensors
+from tokenmill.training.checkpointing.saving import LocalTensor, local_buffers, local_state, local_tensors
 from tokenmill.training.custom.losses import Objective
 from tokenmill.training.custom.trial import measure_losses
 from tokenmill.training.loader import Batch, Loader, Stream, document_lengths
@@ -29,6 +29,7 @@ from tokenmill.training.optimization.guard import GuardConfig, Verdict
 from tokenmill.training.optimization.mup import factors_to_compose, optimizer_for
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.optimization.update import GuardedOptimizer
+from tokenmill.training.optimization.weights import EMA_KIND, MasterWeights, MovingAverage
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.samples.skipping import SkippedData
 from tokenmill.training.schedules.batch import BatchSchedule
@@ -107,6 +108,8 @@ class Learner:
 
     Attributes:
         objective: custom losses; None: the cross-entropy alone.
+        weights: the master weights.
+        average: their moving average, which the caller updates; None: there is none.
         skipped: the steps to leave out.
         refused: each step that the guard has not taken, with its samples; the caller may clear the list.
         last_loss: that of the last step, even if the guard has raised.
@@ -137,8 +140,11 @@ class Learner:
             model.layout.everyone,
             model=model.config,
             mup=factors_to_compose(optimizer, model.config),
+            peak_learning_rate=schedule.peak,
         )
         self.optimizer = self._guarded.optimizer
+        self.weights = MasterWeights(model, self.optimizer)
+        self.average: MovingAverage | None = None
         self.objective: Objective | None = None
         self.skipped = SkippedData()
         self.refused: list[tuple[int, range]] = []
@@ -157,6 +163,7 @@ class Learner:
         overlap: bool = False,
         save: bool = False,
         own_seconds: float = 0.0,
+        before_update: Callable[[float, float], None] | None = None,
     ) -> StepResult:
         """Run one optimizer step.
 
@@ -166,6 +173,7 @@ class Learner:
             overlap: as in ``ParallelModel.share_update``.
             save: this rank asks for a checkpoint; passed on to all ranks.
             own_seconds: time that this rank worked in a recent step; passed on to all ranks.
+            before_update: called with loss and learning rate while the model's buckets hold the gradients.
 
         Raises:
             TrainingError: too many bad steps in a row.
@@ -188,6 +196,8 @@ class Learner:
         rate = learning_rate(self._schedule, consumed_tokens)
         decay = self._config.weight_decay_after(consumed_tokens, self._schedule.total_tokens)
         self.last_loss = agreed.loss
+        if before_update is not None:
+            before_update(agreed.loss, rate)
         self.refused.append((step, samples))  # in advance, since the guard may raise
         verdict, norm = self._guarded.step(
             step, loss=agreed.loss, learning_rate=rate, weight_decay=decay, bad_ranks=agreed.bad_ranks
@@ -286,14 +296,19 @@ class Learner:
         )
 
     def held(self) -> list[LocalTensor]:
-        """Return this rank's tensors for a checkpoint. All ranks call it alike."""
+        """Return this rank's tensors for a checkpoint. All ranks call it alike.
+
+        Save them within ``weights.evaluating``, and call ``restore`` after loading them.
+        """
         self.model.finish_update()
         buffers = local_buffers(self.model.chunks, self.model.layout)
-        return local_tensors(self.model.buckets, self.optimizer) + buffers
+        average = local_state(self.model.buckets, EMA_KIND, self.average.rows) if self.average else []
+        return local_tensors(self.model.buckets, self.optimizer) + buffers + average
 
     def counters(self) -> dict[str, Any]:
         """Return the state that is no tensor, for a checkpoint."""
-        return self._guarded.counters() | {"skipped_samples": self._skipped_samples}
+        counters = self._guarded.counters() | {"skipped_samples": self._skipped_samples}
+        return counters | self.average.counters() if self.average else counters
 
     def samples_of(self, step: int) -> range:
         """Return the indices of a step's samples."""
@@ -309,13 +324,16 @@ class Learner:
         self._schedule = schedule
 
     def restore(self, counters: Mapping[str, Any], *, skip_samples: int = 0) -> None:
-        """Load the non-tensor state of a checkpoint.
+        """Load the non-tensor state of a checkpoint, after its tensors. All ranks call it alike.
 
         Args:
             counters: as returned by ``counters``.
             skip_samples: samples to skip after the checkpoint, such as those that led to a spike.
         """
         self._guarded.restore(counters)
+        self.weights.resume_training()
+        if self.average:
+            self.average.restore(counters)
         self._skipped_samples = int(counters["skipped_samples"]) + skip_samples
 
     @torch.no_grad()
@@ -338,7 +356,8 @@ class Learner:
             indices = local_indices[start : start + size]
             batch = self._loader.read([(stream, index) for index in indices or local_indices[:1] or [0]])
             batches.append(self.model.local(_pad(batch, size, num_counted=len(indices))))
-        total = self.model.evaluate(batches)
+        with self.weights.evaluating():
+            total = self.model.evaluate(batches)
         num_valid = torch.tensor(sum(batch.num_valid for batch in batches), device=self.model.device)
         loss = all_reduce(total, self.model.layout.everyone).item()
         valid = all_reduce(num_valid, self.model.layout.data).item()
@@ -385,6 +404,8 @@ def build_learner(
         use_fp8(learner.model)
     learner.skipped = SkippedData.parse(vars(config))
     learner.skipped.check_steps(config.num_steps)
+    if config.ema_decay:
+        learner.average = MovingAverage(learner.weights, config.ema_decay)
     if config.losses:
         learner.objective = Objective(config.losses, config.cross_entropy_weight, world.device)
     return learner

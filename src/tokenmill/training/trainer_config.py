@@ -56,6 +56,8 @@ _PLACEMENT = (
     "trackers",
 )
 """Fields that do not affect what a run learns, and so may change between attempts."""
+EMA_OUTPUT = "ema"
+"""Name of the output with the moving average of the weights, and of its held-out curve."""
 SIZE_INPUT = "size"
 """Name of the input whose values complete the config of a training."""
 SIZED_SECTIONS = ("schedule", "optimizer", "guard", "parallel")
@@ -132,6 +134,9 @@ class TrainerConfig:
     """Weight of the cross-entropy, with its z-loss, beside ``losses``; 0: they replace it."""
     callbacks: tuple[CustomCallback, ...] = added(())
     """Classes that are called after every step, each as ``{kind: mine.watch.Drift, OPTION: VALUE}``."""
+    ema_decay: float = added(0.0)
+    """Decay per step of an exponential moving average of the weights, such as 0.999; 0: none. It has the
+    curve ``heldout_loss/ema``, is the output ``ema``, and does not affect the training."""
     heldout_input: str = "heldout"
     """Name of the input with held-out token shards; no held-out loss if the job has no such input."""
     heldout_every_steps: int = 50
@@ -242,10 +247,20 @@ class TrainerConfig:
                 got=str(self.cross_entropy_weight),
             )
         self._check_fp8()
+        self._check_ema()
         parse_step_range(self.profile_steps)
         SkippedData.parse(vars(self))
         mixture_stages(self.mixture, seq_len=self.seq_len)
         self.learning_rates()
+
+    def _check_ema(self) -> None:
+        check_range(self, "ema_decay", at_least=0, below=1)
+        if self.ema_decay and EMA_OUTPUT in self.compared_heldout:
+            raise ConfigError(
+                f"an input and the moving average would share the curve heldout_loss/{EMA_OUTPUT}",
+                where="compared_heldout",
+                fix=f"give the input {EMA_OUTPUT} another name",
+            )
 
     def _check_fp8(self) -> None:
         if self.fp8 and (self.parallel.compile or self.dtype == "float64"):

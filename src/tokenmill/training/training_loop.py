@@ -27,6 +27,7 @@ from tokenmill.training.checkpointing.checkpointer import (
     load_weights,
     read_metrics,
 )
+from tokenmill.training.checkpointing.ema import publish_ema
 from tokenmill.training.checkpointing.masters import load_masters
 from tokenmill.training.checkpointing.previous_run import (
     ANCESTORS,
@@ -37,7 +38,7 @@ from tokenmill.training.checkpointing.previous_run import (
 from tokenmill.training.checkpointing.saving import LocalTensor
 from tokenmill.training.checkpointing.start_model import check_places
 from tokenmill.training.compute_settings import collecting_together, compute_settings
-from tokenmill.training.custom.callbacks import Callbacks, FinishedStep
+from tokenmill.training.custom.callbacks import Callbacks, FinishedStep, PendingStep
 from tokenmill.training.first_step.pretraining import check_learner
 from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
@@ -168,6 +169,8 @@ class _TrainingLoop:
             finally:
                 self._checkpointer.close()
                 self._watch.status.write()
+            if self._learner.average:
+                self._publish_ema()
             if self._task.rank == 0:
                 self._publish_outputs()
             self._checkpointer.release()
@@ -207,7 +210,12 @@ class _TrainingLoop:
             advising = advising_on_data(self._task, self._learner.skipped, self._learner.refused)
             with self._world.everyone.own_time.working(), advising:
                 return self._learner.learn(
-                    step, stop=stop, overlap=overlap, save=save, own_seconds=own_seconds
+                    step,
+                    stop=stop,
+                    overlap=overlap,
+                    save=save,
+                    own_seconds=own_seconds,
+                    before_update=functools.partial(self._before_update, step),
                 )
 
     def _step(self, step: int) -> int:
@@ -231,17 +239,12 @@ class _TrainingLoop:
         self._log.count_step(num_tokens, seconds, result.document_lengths)
         self._watch.end_step(step, loss=result.loss, num_tokens=num_tokens, seconds=seconds)
         self._watch.compare_ranks(step, result.own_seconds)
-        heldout: dict[str, Any] = {}
-        if is_last or step % config.heldout_every_steps == 0:
-            with (
-                self._task.doing("evaluation", f"the evaluation after step {step}"),
-                self._watch.status.timing("evaluation"),
-            ):
-                heldout = measure_heldout(config, step, self._learner, self._data)
-                heldout |= self._comparison.measure_curves()
-        is_logged = is_last or bool(heldout) or step == 1 or step % config.log_every_steps == 0
-        custom = self._call_back(step, result, is_logged=is_logged) if config.callbacks else {}
-        record = self._record(step, result, heldout | custom) if is_logged or custom else {}
+        # Callbacks come first, since they may edit the weights that are averaged, measured and saved.
+        custom = self._call_back(step, result) if config.callbacks else {}
+        if self._learner.average and result.verdict == "take":
+            self._learner.average.update()
+        measured = self._measure_heldout(step) | custom
+        record = self._record(step, result, measured) if measured or self._is_logged(step) else {}
         self._add_point(step, result, record)
         if is_last or result.stop or result.save or step % config.checkpoint_every_steps == 0:
             self._save(step)
@@ -255,15 +258,48 @@ class _TrainingLoop:
         self._run_hook(step)
         return step
 
-    def _call_back(self, step: int, result: StepResult, *, is_logged: bool) -> dict[str, float | None]:
+    def _is_heldout_due(self, step: int) -> bool:
+        return step == self._config.num_steps or step % self._config.heldout_every_steps == 0
+
+    def _is_logged(self, step: int) -> bool:
+        config = self._config
+        if step in (1, config.num_steps) or step % config.log_every_steps == 0:
+            return True
+        if not self._is_heldout_due(step):
+            return False
+        return len(self._data.heldout) > 0 or any(map(self._task.inputs, config.compared_heldout))
+
+    def _measure_heldout(self, step: int) -> dict[str, Any]:
+        if not self._is_heldout_due(step):
+            return {}
+        with (
+            self._task.doing("evaluation", f"the evaluation after step {step}"),
+            self._watch.status.timing("evaluation"),
+            self._learner.weights.evaluating(),
+        ):
+            heldout = measure_heldout(self._config, step, self._learner, self._data)
+            return heldout | self._comparison.measure_curves()
+
+    def _describe_step(self, step: int, loss: float, rate: float) -> dict[str, Any]:
+        """Return the fields that callbacks get both before the update and after it."""
+        return {
+            "number": step,
+            "consumed_tokens": self._batches.consumed_tokens(step),
+            "loss": loss,
+            "learning_rate": rate,
+            "is_logged": self._is_logged(step),
+            "model": self._learner.model,
+        }
+
+    def _before_update(self, step: int, loss: float, rate: float) -> None:
+        if self._config.callbacks:
+            self._callbacks.before(PendingStep(**self._describe_step(step, loss, rate)))
+
+    def _call_back(self, step: int, result: StepResult) -> dict[str, float | None]:
         done = FinishedStep(
-            number=step,
-            consumed_tokens=self._batches.consumed_tokens(step),
-            loss=result.loss,
+            **self._describe_step(step, result.loss, result.learning_rate),
             gradient_norm=result.gradient_norm,
-            learning_rate=result.learning_rate,
-            is_logged=is_logged,
-            model=self._learner.model,
+            editor=self._learner.weights.edit,
         )
         with self._task.doing("callback", f"the callbacks after step {step}"):
             return self._callbacks.after(done)
@@ -300,7 +336,11 @@ class _TrainingLoop:
         counters = self._learner.counters() | self._data.counters() | self._comparison.counters()
         counters |= self._callbacks.counters()
         counters |= {ANCESTORS: list(self._ancestors)} if self._ancestors else {}
-        with self._task.doing("save", f"the save after step {step}"), self._watch.saving(step):
+        with (
+            self._task.doing("save", f"the save after step {step}"),
+            self._watch.saving(step),
+            self._learner.weights.evaluating(),
+        ):
             self._checkpointer.save(
                 self._learner.held(),
                 step=step,
@@ -319,7 +359,8 @@ class _TrainingLoop:
         """Run the hook if it is due. If it is stopped, save, so that the next attempt runs it again."""
         try:
             self._learner.model.consumed_tokens = self._batches.consumed_tokens(step)
-            with self._watch.status.timing("evaluation"):
+            weights = self._learner.weights.evaluating if self._hook.is_due(step) else contextlib.nullcontext
+            with self._watch.status.timing("evaluation"), weights():
                 if metrics := self._hook.after(step, self._learner.model):
                     self._tracked.log(metrics, step=step)
                     tokens = self._learner.model.consumed_tokens
@@ -450,6 +491,15 @@ class _TrainingLoop:
             message = "num_steps has grown from %d to %d; the learning rate, last %.3g, continues from %.3g"
             log.info(message, before["num_steps"], self._config.num_steps, *rates)
         return self._record_start(step, previous.url)
+
+    def _publish_ema(self) -> None:
+        assert self._learner.average is not None
+        state = checkpoint.open_folder(self._checkpointer.folder(self._config.num_steps)).state
+        with self._task.doing("result", "the output of the moving average"):
+            held = self._learner.held()
+            if not self._learner.average.num_updates:  # every step was skipped
+                held = [item for item in held if item.name.startswith("model.")]
+            publish_ema(self._task, held, state, self._world.everyone)
 
     def _publish_outputs(self) -> None:
         publish_outputs(self._config, self._task, self._checkpointer.metrics)

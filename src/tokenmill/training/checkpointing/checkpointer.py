@@ -34,6 +34,7 @@ from tokenmill.executors.quota.removal import Remover
 from tokenmill.models.layers.named import layer_code
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group, barrier, broadcast
+from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.training.checkpointing.recovery import Recovery, set_aside
 from tokenmill.training.checkpointing.saving import (
     BackgroundWriter,
@@ -374,16 +375,23 @@ def load(opened: Checkpoint, held: Sequence[LocalTensor]) -> None:
         FormatError: a tensor is missing, has another shape, or its file is damaged.
     """
     mapped_bytes = 0
+    known = set(opened.names)
     for item in held:
-        if opened.shape(item.name) != item.placement.shape:
+        name = item.name
+        if name not in known and item.if_missing == "zeros":
+            item.values.zero_()
+            continue
+        if name not in known and item.if_missing == "weights":
+            name = exact_name(opened, f"model.{name.split('.', 2)[2]}")
+        if opened.shape(name) != item.placement.shape:
             raise FormatError(
                 "the checkpoint is of a model of other sizes",
-                where=f"{opened.url}: {item.name}",
+                where=f"{opened.url}: {name}",
                 expected=str(item.placement.shape),
-                got=str(opened.shape(item.name)),
+                got=str(opened.shape(name)),
                 fix="use the configuration that wrote it",
             )
-        values = opened.read(item.name, offset=item.placement.offset, shape=tuple(item.values.shape))
+        values = opened.read(name, offset=item.placement.offset, shape=tuple(item.values.shape))
         with torch.no_grad():
             item.values.copy_(values)
         if (mapped_bytes := mapped_bytes + values.nbytes) > MAX_MAPPED_BYTES:

@@ -9,7 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Literal
 
 from torch import Tensor, nn
 
@@ -20,7 +20,7 @@ from tokenmill.executors.quota.removal import CHECKPOINT_FILE, Remover
 from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement
-from tokenmill.training.optimization.optimizer import AdamW
+from tokenmill.training.optimization.optimizer import TRAINING_KIND, AdamW
 
 __all__ = ["LocalTensor", "local_buffers", "local_tensors"]
 
@@ -37,6 +37,8 @@ class LocalTensor:
     """Position of the box in the global tensor."""
     replicas: Group
     """Ranks with the same box, this one included, of which one writes it."""
+    if_missing: Literal["fail", "zeros", "weights"] = "fail"
+    """Values to load from a checkpoint that lacks it; weights: those of its parameter."""
 
 
 def local_tensors(chunks: Iterable[GradientBuckets], optimizer: AdamW) -> list[LocalTensor]:
@@ -56,11 +58,35 @@ def local_tensors(chunks: Iterable[GradientBuckets], optimizer: AdamW) -> list[L
                     values=values.movedim(0, rows.dim),
                     placement=rows.placement,
                     replicas=rows.replicas,
+                    if_missing="weights" if kind == TRAINING_KIND else "fail",
                 )
                 result.append(part)
     return result + [
-        LocalTensor(name=f"optimizer.{name}", values=values, placement=placement, replicas=replicas)
-        for name, values, placement, replicas in optimizer.placed_state()
+        LocalTensor(
+            name=f"optimizer.{each.name}",
+            values=each.values,
+            placement=each.placement,
+            replicas=each.replicas,
+            if_missing="zeros" if each.is_optional else "fail",
+        )
+        for each in optimizer.placed_state()
+    ]
+
+
+def local_state(
+    chunks: Iterable[GradientBuckets], kind: str, state: Mapping[str, Tensor]
+) -> list[LocalTensor]:
+    """Further state of each parameter's rows, named ``optimizer.<kind>.…``; zeros if a checkpoint lacks it."""
+    return [
+        LocalTensor(
+            name=f"optimizer.{kind}.{rows.stored_name}",
+            values=state[name].movedim(0, rows.dim),
+            placement=rows.placement,
+            replicas=rows.replicas,
+            if_missing="zeros",
+        )
+        for chunk in chunks
+        for name, rows in chunk.rows.items()
     ]
 
 

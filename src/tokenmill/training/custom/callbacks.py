@@ -1,12 +1,12 @@
 """Custom callbacks, which every rank calls after every step.
 
-update ──▶ callbacks ──▶ their metrics join the step's record ──▶ their state joins its checkpoint
+gradients ──▶ before_update ──▶ update ──▶ after_step ──▶ metrics join the record, state joins the checkpoint
 """
 
 import json
 import numbers
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -14,48 +14,16 @@ from torch import Tensor
 
 from tokenmill.custom import blaming, name_of, source_of
 from tokenmill.errors import ConfigError
-from tokenmill.parallel.collectives import Group, all_reduce, gather_objects
-from tokenmill.training.custom.interfaces import Callback, metric_names
+from tokenmill.parallel.collectives import Group, gather_objects
+from tokenmill.training.custom.interfaces import BEFORE_UPDATE, CALLBACK, Callback, metric_names
+from tokenmill.training.custom.steps import Edit, FinishedStep, PendingStep
+from tokenmill.training.custom.weight_guard import WeightGuard
 from tokenmill.training.monitoring.metrics import finite
-from tokenmill.training.parallel_model import ParallelModel
 
-__all__ = ["Callbacks", "FinishedStep"]
+__all__ = ["Callbacks", "FinishedStep", "PendingStep"]
 
 _KEY = "callbacks"
-
-
-@dataclass(frozen=True, kw_only=True)
-class FinishedStep:
-    """A step that is done. All but ``rank`` and ``model`` is equal on all ranks."""
-
-    number: int
-    """From 1."""
-    consumed_tokens: int
-    loss: float
-    gradient_norm: float
-    """Before clipping."""
-    learning_rate: float
-    is_logged: bool
-    """It is logged even if no callback returns metrics."""
-    model: ParallelModel
-    """This rank's shard, which a callback must not change."""
-
-    @property
-    def rank(self) -> int:
-        """The rank on which the callback runs."""
-        return self.model.layout.everyone.rank
-
-    def sum_over_weights(self, function: Callable[[str, Tensor], Tensor | float]) -> float:
-        """Return the sum of ``function(name, values)`` over parts that hold each weight once.
-
-        All ranks must call it. A part is flat, in float64, and depends on the layout, so the function should
-        itself be a sum over the values.
-        """
-        total = torch.zeros((), dtype=torch.float64, device=self.model.device)
-        for rows in (each for buckets in self.model.buckets for each in buckets.rows.values()):
-            if rows.placement.is_owner and rows.replicas.rank == 0 and rows.values.numel():
-                total += function(rows.stored_name, rows.values.to(torch.float64, copy=True).flatten())
-        return float(all_reduce(total, self.model.layout.everyone))
+_Metrics = dict[str, float | None]
 
 
 class Callbacks:
@@ -65,27 +33,66 @@ class Callbacks:
         self._callbacks = dict(zip(metric_names(callbacks), callbacks, strict=True))
         self._everyone = everyone
         self._states: dict[str, dict[str, Any]] = {name: {} for name in self._callbacks}
+        self._pending: _Metrics = {}
 
-    @torch.no_grad()
-    def after(self, step: FinishedStep) -> dict[str, float | None]:
-        """Call each callback, and return their metrics as ``CLASS/KEY``.
+    def before(self, step: PendingStep) -> None:
+        """Call each ``before_update``, whose metrics ``after`` returns; raises the errors of ``after``."""
+        self._pending = self._call_all(BEFORE_UPDATE.method, step)
+
+    def after(self, step: FinishedStep) -> _Metrics:
+        """Call each ``after_step``, and return the metrics of the step as ``CLASS/KEY``.
 
         Raises:
-            ConfigError: one returned something other than numbers, or keeps state that would be lost.
+            ConfigError: one returned something other than numbers, keeps state that would be lost, or changed
+                a parameter other than through ``edit_weights``.
             TokenmillError: its code raised an error.
         """
-        metrics: dict[str, float | None] = {}
-        during = f"step {step.number} on rank {step.rank}"
-        for name, callback in self._callbacks.items():
-            attributes = repr(vars(callback))
-            with blaming(callback, during):
-                result = callback.after_step(step, self._states[name])
-            if repr(vars(callback)) != attributes:
-                fix = "keep what changes in the argument state"
-                raise _refusal(callback, during, "changes its fields, which a checkpoint would lose", fix=fix)
-            self._states[name] = _as_stored(callback, self._states[name], during)
-            metrics |= {f"{name}/{key}": value for key, value in _numbers(callback, result, during).items()}
+        pending = self._pending
+        self._pending = {}
+        return pending | self._call_all(CALLBACK.method, step)
+
+    @torch.no_grad()
+    def _call_all(self, method: str, step: PendingStep | FinishedStep) -> _Metrics:
+        names = [name for name, callback in self._callbacks.items() if hasattr(callback, method)]
+        if not names:
+            return {}
+        guard = WeightGuard(step.model)
+        metrics: _Metrics = {}
+        with guard.watching_gathered():
+            for name in names:
+                found = self._call(name, method, step, guard)
+                metrics |= {f"{name}/{key}": value for key, value in found.items()}
         return metrics
+
+    def _call(self, name: str, method: str, step: PendingStep | FinishedStep, guard: WeightGuard) -> _Metrics:
+        callback = self._callbacks[name]
+        during = f"step {step.number} on rank {step.rank}"
+
+        def check_weights() -> None:
+            if changed := guard.find_change():
+                raise _refusal(
+                    callback,
+                    during,
+                    f"changes {changed} directly, which master weights or sharding would undo",
+                    fix="in after_step, call step.edit_weights(lambda name, values: NEW_VALUES, names=PATTERN)",
+                )
+
+        def edit(function: Edit, names: str) -> None:
+            assert isinstance(step, FinishedStep)
+            check_weights()
+            step.editor(function, names)
+            guard.accept()
+
+        given = replace(step, editor=edit) if isinstance(step, FinishedStep) else step
+        attributes = repr(vars(callback))
+        with blaming(callback, during):
+            result = getattr(callback, method)(given, self._states[name])
+        check_weights()
+        if repr(vars(callback)) != attributes:
+            fix = "keep what changes in the argument state"
+            raise _refusal(callback, during, "changes its fields, which a checkpoint would lose", fix=fix)
+        self._states[name] = _as_stored(callback, self._states[name], during)
+        return _numbers(callback, result, during)
 
     def counters(self) -> dict[str, Any]:
         """Return the state for a checkpoint. A collective; raises ConfigError if ranks differ in it."""
@@ -108,6 +115,7 @@ class Callbacks:
     def restore(self, counters: Mapping[str, Any]) -> None:
         """Load the state that ``counters`` returned; a callback that a branch has added begins with none."""
         stored = counters.get(_KEY, {})
+        self._pending = {}
         self._states = {name: json.loads(stored.get(name, "{}")) for name in self._callbacks}
 
 
@@ -140,5 +148,5 @@ def _numbers(callback: Callback, result: Any, during: str) -> dict[str, float | 
 
 
 def _refusal(callback: Callback, during: str, what: str, **details: Any) -> ConfigError:
-    where = f"{source_of(callback.after_step)}, {during}"
+    where = f"{source_of(getattr(callback, CALLBACK.method, type(callback)))}, {during}"
     return ConfigError(f"the callback {name_of(callback)} {what}", where=where, **details)

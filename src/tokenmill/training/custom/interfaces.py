@@ -1,16 +1,17 @@
 """The protocols of custom losses and callbacks, and their types in a config. Does not import torch."""
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, NamedTuple, Protocol
 
-from tokenmill.custom import Interface
-from tokenmill.values import ByName
+from tokenmill.custom import Interface, import_custom
+from tokenmill.values import ByName, Place
 
 __all__ = ["Callback", "CustomCallback", "CustomLoss", "Loss"]
 
 LOSS = Interface(what="loss", method="loss", parameters=("outputs",))
 CALLBACK = Interface(what="callback", method="after_step", parameters=("step", "state"))
+BEFORE_UPDATE = Interface(what="callback", method="before_update", parameters=("step", "state"))
 
 
 class Loss(Protocol):
@@ -24,7 +25,10 @@ class Loss(Protocol):
 
 
 class Callback(Protocol):
-    """Code that every rank runs after every step: a frozen dataclass, whose fields are its options."""
+    """Code that every rank runs after every step: a frozen dataclass, whose fields are its options.
+
+    Beside ``after_step`` or in its place it may have ``before_update``, which gets a ``PendingStep``.
+    """
 
     def after_step(self, step: Any, state: dict[str, Any]) -> Mapping[str, float] | None:
         """Return metrics of a ``callbacks.FinishedStep``; if there are any, the step is logged.
@@ -34,8 +38,17 @@ class Callback(Protocol):
         """
 
 
+def _find_callback(name: str, known: Iterable[str], place: Place) -> type[Any]:
+    """Import a callback, and check each of the two methods that it has."""
+    cls = import_custom(name, "class", str(place), is_block=False)
+    interfaces = [each for each in (CALLBACK, BEFORE_UPDATE) if hasattr(cls, each.method)]
+    for interface in interfaces or [CALLBACK]:
+        found = interface.find(name, known, place)
+    return found
+
+
 CustomLoss = Annotated[Loss, ByName(LOSS.find)]
-CustomCallback = Annotated[Callback, ByName(CALLBACK.find)]
+CustomCallback = Annotated[Callback, ByName(_find_callback)]
 
 
 class LossCopies(NamedTuple):

@@ -27,7 +27,7 @@ from tokenmill.training.loader import Batch
 
 __all__ = ["Objective", "Outputs"]
 
-_PROBE_SHAPE = (2, 6)
+_PROBE_SHAPE = (3, 6)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -134,7 +134,8 @@ def probe_loss(loss: Loss, model: TransformerConfig, *, cp: int) -> LossCopies:
     """Try a loss on a few random tokens, and return what it keeps for the backward pass.
 
     Raises:
-        ConfigError: it fails, has a wrong shape, no gradient or state; or ``cp`` would change its result.
+        ConfigError: it fails, has a wrong shape, no gradient or state; or the size of a microbatch or ``cp``
+            would change its result.
     """
     during = "in a trial on random tokens"
     attributes = repr(vars(loss))
@@ -151,12 +152,22 @@ def probe_loss(loss: Loss, model: TransformerConfig, *, cp: int) -> LossCopies:
             first = _call(loss, _random_outputs(model), during, is_trial=True)
         second = _call(loss, _random_outputs(model), during, is_trial=True)
         part = _call(loss, _random_outputs(model, slice(3, None)), during, is_trial=True) if cp > 1 else None
+        rows = [slice(row, row + 1) for row in range(len(first))]
+        combines_rows = getattr(loss, "combines_rows", False)
+        apart = [] if combines_rows else [_random_outputs(model, rows=each) for each in rows]
+        singles = [_call(loss, each, f"{during}, with one sequence", is_trial=True) for each in apart]
     if not first.requires_grad:
         raise refuse("has no gradient", "compute it from outputs.logits or outputs.hidden, without detach()")
     if repr(vars(loss)) != attributes or not torch.allclose(first, second, rtol=0, atol=0, equal_nan=True):
         raise refuse(
             "keeps state or draws random numbers, which a checkpoint would lose",
             "let it depend on its options and outputs alone; outputs.step can seed a torch.Generator",
+        )
+    if singles and not torch.allclose(first, torch.cat(singles), rtol=1e-4, atol=1e-5, equal_nan=True):
+        raise refuse(
+            "combines the sequences of a microbatch, so the training would depend on microbatch_size",
+            "take means, ranks and thresholds within each sequence, with dim=1; or, if you fix "
+            "microbatch_size and accept this, write combines_rows = True in the class",
         )
     if part is not None and not torch.allclose(first[:, 3:], part, rtol=1e-4, atol=1e-6, equal_nan=True):
         raise refuse(
@@ -173,11 +184,17 @@ def probe_loss(loss: Loss, model: TransformerConfig, *, cp: int) -> LossCopies:
     )
 
 
-def _random_outputs(model: TransformerConfig, positions: slice = slice(None)) -> Outputs:
+def _random_outputs(
+    model: TransformerConfig, positions: slice = slice(None), *, rows: slice = slice(None)
+) -> Outputs:
+    """Return a part of always the same outputs. The sequences differ in scale, and so in any statistic."""
     seeded = torch.Generator().manual_seed(0)
-    inputs, labels = torch.randint(model.vocab_size, (2, *_PROBE_SHAPE), generator=seeded)[:, :, positions]
+    inputs, labels = torch.randint(model.vocab_size, (2, *_PROBE_SHAPE), generator=seeded)[:, rows, positions]
+    scales = 2.0 ** torch.arange(_PROBE_SHAPE[0]).view(-1, 1, 1)
     hidden, logits = (
-        torch.randn(*_PROBE_SHAPE, size, generator=seeded)[:, positions].contiguous().requires_grad_()
+        (scales * torch.randn(*_PROBE_SHAPE, size, generator=seeded))[rows, positions]
+        .clone()
+        .requires_grad_()
         for size in (model.hidden_size, model.vocab_size)
     )
     return Outputs(

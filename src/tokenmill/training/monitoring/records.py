@@ -4,7 +4,7 @@ from typing import Any
 
 from tokenmill.training.learner import Learner, StepResult
 from tokenmill.training.monitoring.metrics import finite
-from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.training.trainer_config import EMA_OUTPUT, TrainerConfig
 from tokenmill.training.training_data import TrainingData
 
 __all__ = ["measure_heldout", "step_fields"]
@@ -46,4 +46,8 @@ def measure_heldout(config: TrainerConfig, step: int, learner: Learner, data: Tr
     if num_sequences != config.heldout_sequences:
         fields["usual_heldout_loss"] = learner.evaluate(data.heldout, config.heldout_sequences)
         fields["usual_heldout_sequences"] = config.heldout_sequences
+    if learner.average:
+        with learner.weights.evaluating(), learner.average.in_model():
+            of_average = learner.evaluate(data.heldout, config.heldout_sequences)
+        fields[f"heldout_loss/{EMA_OUTPUT}"] = None if of_average is None else finite(of_average)
     return fields

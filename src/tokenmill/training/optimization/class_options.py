@@ -1,6 +1,7 @@
 """The options of a ``torch.optim.Optimizer`` class: the arguments of its constructor, with their types."""
 
 import contextlib
+import functools
 import inspect
 import typing
 from collections.abc import Mapping
@@ -23,12 +24,24 @@ class Option(NamedTuple):
 
     hint: Any
     default: Any
-    """``inspect.Parameter.empty`` if it must be given."""
+    """``inspect.Parameter.empty`` if it has none."""
+    is_inherited: bool = False
+    """It is a parent's argument, which the class's own constructor may supply or ignore."""
+
+    @property
+    def is_required(self) -> bool:
+        """Whether a recipe must give it."""
+        return self.default is inspect.Parameter.empty and not self.is_inherited
 
 
 def is_optimizer(cls: type[Any]) -> bool:
     """Return whether a class is a ``torch.optim.Optimizer``."""
     return _BASE in map(name_of, cls.__mro__)
+
+
+def has_modes(cls: type[Any]) -> bool:
+    """Return whether an optimizer has ``train()`` and ``eval()``, which switch between two sets of weights."""
+    return all(callable(getattr(cls, name, None)) for name in ("train", "eval"))
 
 
 def find_optimizer(name: str) -> type[Any]:
@@ -43,9 +56,11 @@ def find_optimizer(name: str) -> type[Any]:
     return cls
 
 
+@functools.cache
 def options_of(cls: type[Any]) -> Mapping[str, Option]:
     """Return the arguments of a constructor after the parameters; with ``**kwargs``, its parent's too."""
     options: dict[str, Option] = {}
+    is_inherited = False
     for owner in cls.__mro__:
         if name_of(owner) == _BASE:
             break
@@ -58,9 +73,10 @@ def options_of(cls: type[Any]) -> Mapping[str, Option]:
         for each in arguments[2:]:
             if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
                 hint = hints.get(each.name) or _type_of(each.default)
-                options.setdefault(each.name, Option(hint, each.default))
+                options.setdefault(each.name, Option(hint, each.default, is_inherited))
         if arguments[-1].kind != inspect.Parameter.VAR_KEYWORD:
             break
+        is_inherited = True
     return options
 
 
@@ -87,7 +103,7 @@ def checked_options(name: str, given: Mapping[str, Any]) -> dict[str, Any]:
         if key not in known:
             raise unknown(f"option of {name}", key, known, f"options.{key}")
     for key, option in known.items():
-        if option.default is inspect.Parameter.empty and key not in given:
+        if option.is_required and key not in given:
             raise ConfigError(f"the option {key!r} of {name} is missing", where="options")
     place = Place(name, ("options",))
     return {key: check_value(known[key].hint, value, place.at(key)) for key, value in given.items()}

@@ -32,6 +32,10 @@ class OptimizerEntry:
     """It is a ``torch.optim.Optimizer``."""
     scales_decay: bool = False
     """The class multiplies its weight decay by its learning rate, as AdamW does and Adam does not."""
+    has_modes: bool = False
+    """The class has ``train()`` and ``eval()``, so that it has a second set of weights."""
+    has_ema: bool = False
+    """The training keeps a moving average of the weights beside the optimizer's state."""
 
     def updates(self, name: str, shape: Shape) -> bool:
         """Return whether it updates a parameter itself."""
@@ -39,10 +43,14 @@ class OptimizerEntry:
 
     def state_values(self, name: str, shape: Shape) -> int:
         """Return the number of values that are kept for a parameter, without master weights."""
+        num_copies = self.has_ema + (self.has_modes and self.updates(name, shape))
+        return self._own_values(name, shape) + num_copies * math.prod(shape)
+
+    def _own_values(self, name: str, shape: Shape) -> int:
         if not self.updates(name, shape):
             return ADAMW_MOMENTS * math.prod(shape)
         if len(shape) > 3 or is_expert_stack(name, shape):
-            return shape[0] * self.state_values(name, shape[1:])
+            return shape[0] * self._own_values(name, shape[1:])
         sizes = dict(zip(PROBE_SHAPES[len(shape) - 1], shape, strict=True))
         return sum(math.prod(_scaled(size, sizes) for size in each) for each in self.state[len(shape) - 1])
 
@@ -50,6 +58,8 @@ class OptimizerEntry:
     def max_moments(self) -> int:
         """Values that are kept for each weight of a large matrix; at least AdamW's if that has a part."""
         own = round(self.state_values("", _LARGE_MATRIX) / math.prod(_LARGE_MATRIX))
+        if self.hidden_only and self.has_modes:
+            own += 1
         return max(own, ADAMW_MOMENTS if self.hidden_only else 0)
 
 

@@ -23,6 +23,11 @@ from tokenmill.training.optimization.optimizer_config import (
 
 __all__ = ["AdamW"]
 
+DEFAULT_PEAK_RATE = 1e-3
+"""The peak learning rate of a training loop that names none."""
+TRAINING_KIND = "training"
+"""Kind of the state that holds the weights of ``train()`` while the masters are those of ``eval()``."""
+
 
 def rule_for(rules: Sequence[ParameterRule], name: str, num_dims: int) -> ParameterRule:
     """Return the first rule that fits a parameter; if none does, its default rule."""
@@ -37,6 +42,8 @@ class PlacedState(NamedTuple):
     values: Tensor
     placement: Placement
     replicas: Group
+    is_optional: bool = False
+    """Checkpoints of earlier releases lack it; it is then zero."""
 
 
 class AdamW:
@@ -55,6 +62,8 @@ class AdamW:
 
     Attributes:
         num_updates: updates done.
+        peak_learning_rate: of the schedule, for the constructor of a ``torch.optim`` class.
+        has_modes: ``eval`` changes the weights, as that of a schedule-free optimizer does.
     """
 
     def __init__(
@@ -66,6 +75,8 @@ class AdamW:
         update: Update | None = None,
     ) -> None:
         self._config, self._update, self.num_updates = config, update, 0
+        self.peak_learning_rate = DEFAULT_PEAK_RATE
+        self.has_modes = False
         self._values: dict[str, Tensor] = {}
         self._masters: dict[str, Tensor] = {}
         self._moments: dict[str, dict[str, Tensor]] = {}
@@ -136,6 +147,21 @@ class AdamW:
             )
             (self._update or choose_update(tensors))(tensors, constants)
             self._shorten(names)
+
+    def eval(self) -> None:
+        """Give the rows the weights to measure and to publish. A collective."""
+
+    def train(self) -> None:
+        """Give the rows the weights that ``eval`` has set aside, or that a checkpoint has, to the bit."""
+
+    @property
+    def masters(self) -> Mapping[str, Tensor]:
+        """Name -> the rows in at least float32. After a change, call ``round_masters``."""
+        return self._masters
+
+    def round_masters(self) -> None:
+        """Give the rows the values of their masters."""
+        self._shorten(list(self._masters))
 
     def refresh(self) -> None:
         """Take the masters from the rows again, after the rows were loaded and masters were not."""

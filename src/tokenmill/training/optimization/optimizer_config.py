@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from tokenmill.errors import ConfigError
-from tokenmill.training.optimization.class_options import checked_options
+from tokenmill.training.optimization.class_options import SCHEDULED, checked_options
 from tokenmill.training.schedules.lr import interpolate
 from tokenmill.values import added, check_range, nearest
 
@@ -71,6 +71,9 @@ class OptimizerConfig:
     options: Mapping[str, Any] | None = added(None)
     """Arguments of that class, which ``tokenmill fields CLASS`` lists. It gets ``lr`` and ``weight_decay``
     at every step, and not ``beta1``, ``beta2`` or ``eps``, which are AdamW's."""
+    group_options: Mapping[str, Any] | None = added(None)
+    """Keys that the class reads from its parameter groups and not from its arguments, as in
+    ``{use_muon: true}``."""
     applies_to: Literal["all", "hidden_matrices"] = added("all")
     """Parameters of that class. hidden_matrices: those that muon would take; the others get AdamW."""
     muon_momentum: float = added(0.95)
@@ -110,6 +113,10 @@ class OptimizerConfig:
         check_range(self, "weight_decay", "last_weight_decay", "z_loss", at_least=0)
         if "." in self.kind:
             checked_options(self.kind, self.options or {})
+            for key in sorted({"params", *SCHEDULED} & set(self.group_options or ())):
+                raise ConfigError(
+                    f"the trainer sets {key} in every group", where=f"group_options.{key}", fix="remove it"
+                )
         elif self.kind not in _BUILT_IN:
             raise ConfigError(
                 f"unknown optimizer {self.kind!r}",
@@ -117,10 +124,10 @@ class OptimizerConfig:
                 expected=f"{', '.join(_BUILT_IN)}, or the dotted name of a class such as torch.optim.SGD",
                 fix=nearest(self.kind, _BUILT_IN),
             )
-        elif self.options or self.applies_to != "all":
+        elif self.options or self.group_options or self.applies_to != "all":
             raise ConfigError(
                 f"{self.kind} takes neither options nor applies_to, which are for a class",
-                where="options" if self.options else "applies_to",
+                where=next((key for key in ("options", "group_options") if getattr(self, key)), "applies_to"),
                 fix="set beta1, beta2, eps or muon_momentum beside kind, or name a class in kind",
             )
 

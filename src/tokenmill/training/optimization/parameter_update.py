@@ -4,8 +4,10 @@ Such optimizers create their state in their first step, but a checkpoint is load
 on a scratch copy finds out what the state consists of, and tensors for it are allocated at once.
 """
 
+import copy
 import functools
-from collections.abc import Sequence
+import json
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -14,27 +16,26 @@ from torch import Tensor, nn
 from tokenmill.custom import source_of
 from tokenmill.errors import ConfigError
 from tokenmill.internals import require_internal
-from tokenmill.training.optimization.class_options import checked_options, find_optimizer, options_of
+from tokenmill.training.optimization.class_options import (
+    checked_options,
+    find_optimizer,
+    has_modes,
+    options_of,
+)
+from tokenmill.training.optimization.optimizer import DEFAULT_PEAK_RATE
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 
 __all__: list[str] = []
 
+CHANGES = "changed_values"
+"""Name of the state that holds, as JSON, the plain values of the group and the attributes that steps have
+changed. Which these are cannot be known in advance: a class may change one only in its thousandth step."""
+_MAX_CHANGES_BYTES = 1024
 _GROUP = "param_group"
 """Key of what an optimizer adds to its parameter group, as some do with the number of the step."""
-_ANY_RATE = 1e-3
-"""The rate with which every optimizer is constructed, so that a resumed one is like the first."""
+_SHARED = "shared_state"
+"""Key of what it keeps in ``state`` under a name, and not under a parameter."""
 _NUMBERS: dict[type[Any], torch.dtype] = {bool: torch.int64, int: torch.int64, float: torch.float64}
-
-
-def construct(config: OptimizerConfig, parameters: Sequence[Tensor]) -> torch.optim.Optimizer:
-    """Return the optimizer that a config names, as a script in plain torch would make it."""
-    cls = find_optimizer(config.kind)
-    scheduled = {"lr": _ANY_RATE, "weight_decay": config.weight_decay}
-    options = {key: value for key, value in scheduled.items() if key in options_of(cls)}
-    optimizer: torch.optim.Optimizer = cls(
-        parameters, **options, **checked_options(config.kind, config.options or {})
-    )
-    return optimizer
 
 
 class ParameterUpdate:
@@ -46,12 +47,19 @@ class ParameterUpdate:
 
     Attributes:
         state: name -> tensor, of all that is kept between steps; a number is a tensor without dims.
+        peak_rate: the ``lr`` of the constructor, which some classes remember. Set it before the first step.
     """
 
     @torch.no_grad()
     def __init__(self, config: OptimizerConfig, like: Tensor) -> None:
         self._config = config
-        self._parameter = nn.Parameter(torch.ones_like(like))
+        self._class = find_optimizer(config.kind)
+        self._options = checked_options(config.kind, config.options or {})
+        self.peak_rate = DEFAULT_PEAK_RATE
+        # Equal weights are a special case to some classes, which then make other state.
+        ramp = torch.linspace(1, 2, like.numel(), dtype=like.dtype, device=like.device).view(like.shape)
+        self._parameter = nn.Parameter(torch.empty_like(like).copy_(ramp))
+        del ramp
         self._parameter.grad = torch.ones_like(like)
         self._construct()
         self._optimizer.step()
@@ -59,6 +67,8 @@ class ParameterUpdate:
         self._forms = {name: _form(leaf) for name, leaf in leaves.items()}
         self._constants = {name: leaf for name, leaf in leaves.items() if not isinstance(leaf, Tensor)}
         self.state = {name: zeros for name, leaf in leaves.items() if (zeros := _zeros(leaf)) is not None}
+        if not self._class.__module__.startswith("torch."):  # torch's classes keep all in ``state``
+            self.state[CHANGES] = torch.zeros(_MAX_CHANGES_BYTES // torch.int64.itemsize, dtype=torch.int64)
         self._is_fresh = False
 
     @torch.no_grad()
@@ -82,36 +92,74 @@ class ParameterUpdate:
         if is_first or not self._is_fresh:  # the trial's optimizer has seen the scratch copy
             self._construct()
             self._is_fresh = True
-        if not is_first:
-            self._give_state()
         group = self._optimizer.param_groups[0]
-        group["lr"] = learning_rate
+        scheduled = {"lr": learning_rate}
         if "weight_decay" in group:
-            group["weight_decay"] = weight_decay
+            scheduled["weight_decay"] = weight_decay
         if isinstance(eps := self._initial_group.get("eps"), float):
-            group["eps"] = eps * eps_factor
+            scheduled["eps"] = eps * eps_factor
+        group.update(scheduled)
+        if not is_first:
+            self._give_state(self.state)
         self._optimizer.step()
-        if self._parameter.data_ptr() != values.data_ptr():  # it has assigned to ``data``
-            values.copy_(self._parameter.detach())
+        self._copy_back(values)
         self._keep(self._take_state()[0])
+        self._keep_changes(self._initial_group | scheduled)
+
+    @torch.no_grad()
+    def evaluate(self, values: Tensor) -> None:
+        """Change the values in place as ``eval()`` of the class does, and leave the state as it is."""
+        self._parameter.data = values
+        self._construct()
+        self._is_fresh = False
+        self._give_state({name: tensor.clone() for name, tensor in self.state.items()})
+        self._optimizer.eval()
+        self._copy_back(values)
+        self._take_state()
+
+    def restart(self) -> None:
+        """Forget all but ``state``, as a new attempt of a job does."""
+        self._is_fresh = False
 
     def _construct(self) -> None:
-        self._optimizer = construct(self._config, [self._parameter])
-        self._initial_group = {"lr": _ANY_RATE, **self._optimizer.param_groups[0]}
+        scheduled = {"lr": self.peak_rate, "weight_decay": self._config.weight_decay}
+        options = {key: value for key, value in scheduled.items() if key in options_of(self._class)}
+        parameters: list[Any] = [self._parameter]
+        if self._config.group_options is not None:
+            parameters = [{"params": parameters, **copy.deepcopy(self._config.group_options)}]
+        self._optimizer: Any = self._class(parameters, **options, **copy.deepcopy(self._options))
+        if has_modes(self._class):
+            self._optimizer.train()
+        group = self._optimizer.param_groups[0]
+        self._other_keys = {"params", "lr", *(key for key in group if not _holds_tensor(group[key]))}
+        self._initial_group = copy.deepcopy({key: each for key, each in group.items() if _is_plain(each)})
+        self._initial_attributes = _number_attributes(self._optimizer)
 
-    def _give_state(self) -> None:
-        leaves = {**self._constants, **self.state}
-        for name in self._constants.keys() & self.state.keys():
-            leaves[name] = type(self._constants[name])(self.state[name].item())
+    def _copy_back(self, values: Tensor) -> None:
+        if self._parameter.data_ptr() != values.data_ptr():  # it has assigned to ``data``
+            values.copy_(self._parameter.detach())
+
+    def _give_state(self, kept: Mapping[str, Tensor]) -> None:
+        leaves = {**self._constants, **kept}
+        for name in self._constants.keys() & kept.keys():
+            leaves[name] = type(self._constants[name])(kept[name].item())
         state = _pytree("tree_unflatten")([leaves[name] for name in self._forms], self._tree)
-        self._optimizer.param_groups[0].update(state.pop(_GROUP))
+        group = self._optimizer.param_groups[0]
+        group.update(state.pop(_GROUP))
+        self._optimizer.state.update(state.pop(_SHARED))
         self._optimizer.state[self._parameter] = state
+        if CHANGES in kept and (text := kept[CHANGES].numpy().tobytes().rstrip(b"\0")):
+            of_group, attributes = json.loads(text)
+            for key, value in of_group.items():
+                group[key] = tuple(value) if isinstance(self._initial_group.get(key), tuple) else value
+            vars(self._optimizer).update(attributes)
 
     def _take_state(self) -> tuple[dict[str, Any], Any]:
         """Return the state's leaves by name and their nesting, and let go of values and gradient."""
         group = self._optimizer.param_groups[0]
-        added = {key: value for key, value in group.items() if key not in self._initial_group}
+        added = {key: value for key, value in group.items() if key not in self._other_keys}
         state = {**self._optimizer.state.pop(self._parameter, {}), _GROUP: added}
+        state[_SHARED] = {key: each for key, each in self._optimizer.state.items() if isinstance(key, str)}
         self._parameter.grad = None
         self._parameter.data = self._parameter.new_empty(0)
         leaves, tree = _pytree("tree_flatten_with_path")(state)
@@ -121,18 +169,65 @@ class ParameterUpdate:
         forms = {name: _form(leaf) for name, leaf in leaves.items()}
         if forms != self._forms:
             name = min(key for key in {*forms, *self._forms} if forms.get(key) != self._forms.get(key))
+            if name in self._forms and not isinstance(leaves.get(name), Tensor | int | float | str | None):
+                raise self._unsaved(name, leaves[name])
             raise ConfigError(
                 f"the state of {self._config.kind} changes its form, so a checkpoint could not restore it",
-                where=f"{source_of(type(self._optimizer).step)}: {name}",
+                where=f"{source_of(self._class.step)}: {name}",
                 expected=f"{self._forms.get(name, 'nothing')}, as after the first step",
                 got=forms.get(name, "nothing"),
                 fix="create all state in the first step, with its final shape and type",
             )
-        for name, kept in self.state.items():
+        for name in self.state.keys() & leaves.keys():
             if not isinstance(leaves[name], Tensor):
-                kept.fill_(leaves[name])
-            elif leaves[name] is not kept:
-                kept.copy_(leaves[name].detach())
+                self.state[name].fill_(leaves[name])
+            elif leaves[name] is not self.state[name]:
+                self.state[name].copy_(leaves[name].detach())
+
+    def _keep_changes(self, given: Mapping[str, Any]) -> None:
+        """Store the values of the group that are no longer the ``given`` ones, and changed attributes."""
+        if CHANGES not in self.state:
+            return
+        group = self._optimizer.param_groups[0]
+        of_group = {}
+        for key in sorted(given.keys() & group.keys() - {"lr"}):
+            if not _is_plain(group[key]):
+                raise self._unsaved(f"{_GROUP}_{key}", group[key])
+            if group[key] != given[key]:
+                of_group[key] = group[key]
+        numbers = _number_attributes(self._optimizer)
+        attributes = {key: each for key, each in numbers.items() if each != self._initial_attributes.get(key)}
+        text = json.dumps([of_group, attributes], sort_keys=True).encode()
+        if len(text) > _MAX_CHANGES_BYTES:
+            raise self._unsaved(", ".join([*of_group, *attributes]), of_group)
+        padded = bytearray(text.ljust(_MAX_CHANGES_BYTES, b"\0"))
+        self.state[CHANGES].copy_(torch.frombuffer(padded, dtype=torch.int64))
+
+    def _unsaved(self, name: str, value: Any) -> ConfigError:
+        return ConfigError(
+            f"{self._config.kind} has state that a checkpoint cannot hold",
+            where=f"{source_of(self._class.step)}: {name}",
+            expected="tensors in self.state[parameter], and a few numbers",
+            got=f"an object of the class {type(value).__name__}",
+            fix="keep its tensors and numbers in self.state[parameter], from the first step on",
+        )
+
+
+def _is_plain(value: Any) -> bool:
+    """Return whether JSON can hold a value."""
+    if isinstance(value, tuple | list):
+        return all(map(_is_plain, value))
+    return isinstance(value, int | float | str | None)
+
+
+def _holds_tensor(value: Any) -> bool:
+    if isinstance(value, tuple | list):
+        return any(map(_holds_tensor, value))
+    return isinstance(value, Tensor)
+
+
+def _number_attributes(optimizer: Any) -> dict[str, int | float]:
+    return {key: value for key, value in vars(optimizer).items() if isinstance(value, int | float)}
 
 
 @functools.cache

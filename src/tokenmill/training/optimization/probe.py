@@ -3,10 +3,17 @@
 The reference is a plain loop in torch. Each way in which the trainer departs from that must change nothing:
 
     an instance for each parameter ──▶ a new instance after a restart ──▶ if elementwise, some rows at a time
+
+A class with a period among its options, such as the steps between two decompositions, also gets one matrix for
+longer than that.
 """
 
+import copy
 import functools
+import inspect
 from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -14,14 +21,24 @@ from torch import Tensor, nn
 from tokenmill.checkpoint_index import STORED_DTYPES
 from tokenmill.custom import blaming, name_of, source_of
 from tokenmill.errors import ConfigError
-from tokenmill.training.optimization.class_options import find_optimizer, options_of
+from tokenmill.training.optimization.class_options import (
+    checked_options,
+    find_optimizer,
+    has_modes,
+    options_of,
+)
 from tokenmill.training.optimization.entry import PROBE_SHAPES, OptimizerEntry
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
-from tokenmill.training.optimization.parameter_update import ParameterUpdate, construct
+from tokenmill.training.optimization.parameter_update import ParameterUpdate
 
 __all__: list[str] = []
 
-_RATES = (0.01, 0.03, 0.02, 0.01)
+_RATES = (0.01, 0.03, 0.02, 0.01, 0.02)
+"""They repeat."""
+_NUM_STEPS = 16
+"""More than the periods that classes have without an option, such as the first steps of RAdam."""
+_MAX_PERIOD = 1000
+"""A larger whole number among the options is taken for a size."""
 _HALVES = (slice(None, 3), slice(3, None))
 _ELEMENTWISE = {
     name_of(getattr(torch.optim, name))
@@ -47,11 +64,16 @@ def _probe(config: OptimizerConfig) -> OptimizerEntry:
     _check_arguments(config, cls)
     hidden_only = config.applies_to == "hidden_matrices"
     is_elementwise = name_of(cls) in _ELEMENTWISE or bool(getattr(cls, "is_elementwise", False))
-    cases = _draw_cases([PROBE_SHAPES[1]] * 3 if hidden_only else PROBE_SHAPES)
     with torch.random.fork_rng([]), torch.no_grad():
+        dtype = _choose_dtype(config, cls)
+        cases = _draw_cases([PROBE_SHAPES[1]] * 3 if hidden_only else PROBE_SHAPES, _NUM_STEPS, dtype)
         _check_dims(config, cls, cases)
         with blaming(cls, "optimizer, in a trial on small tensors", ConfigError):
+            _check_closure(config, cls, cases[1])
             _check_departures(config, cls, cases, is_elementwise=is_elementwise)
+            if (period := _longest_period(config, cls)) > _NUM_STEPS // 2:
+                long = _draw_cases([PROBE_SHAPES[1]], period + _NUM_STEPS, dtype)
+                _check_departures(config, cls, long, is_elementwise=is_elementwise)
             states = [ParameterUpdate(config, case[0]).state for case in cases]
             scales_decay = _scales_decay(config, cases[1])
     for name, tensor in states[1].items():
@@ -70,6 +92,7 @@ def _probe(config: OptimizerConfig) -> OptimizerEntry:
         needs_whole=not is_elementwise,
         is_custom=True,
         scales_decay=scales_decay,
+        has_modes=has_modes(cls),
     )
 
 
@@ -96,21 +119,73 @@ def _check_arguments(config: OptimizerConfig, cls: type[torch.optim.Optimizer]) 
         )
 
 
-def _draw_cases(shapes: Sequence[Sequence[int]]) -> list[_Case]:
-    draw = functools.partial(torch.randn, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
-    return [[draw(shape) for _ in range(1 + len(_RATES))] for shape in shapes]
+def _find_error(config: OptimizerConfig, cls: type[Any], case: _Case) -> ConfigError | None:
+    """Return the error that a class raises in two steps on a parameter, if any."""
+    try:
+        with blaming(cls, f"optimizer, in a trial on a parameter {list(case[0].shape)}", ConfigError):
+            _plain(config, [case[:3]])
+    except ConfigError as error:
+        return error
+    return None
+
+
+def _choose_dtype(config: OptimizerConfig, cls: type[torch.optim.Optimizer]) -> torch.dtype:
+    """Return the widest dtype in which a class updates a matrix; raises ConfigError if it does in none."""
+    for dtype in (torch.float64, torch.float32):
+        [case] = _draw_cases([PROBE_SHAPES[1]], 2, dtype)
+        if (error := _find_error(config, cls, case)) is None:
+            return dtype
+    assert error is not None
+    if config.group_options is None:
+        of_groups = _find_error(replace(config, group_options={}), cls, case)
+        if of_groups is None or of_groups.what != error.what:
+            shown = of_groups or error
+            fix = (
+                "if it needs keys in its groups: --set 'jobs.JOB.config.optimizer.group_options={KEY: VALUE}'"
+            )
+            raise ConfigError(shown.what, where=shown.where, got=shown.got, fix=fix) from shown
+    raise error
+
+
+def _draw_cases(shapes: Sequence[Sequence[int]], num_steps: int, dtype: torch.dtype) -> list[_Case]:
+    draw = functools.partial(torch.randn, dtype=dtype, generator=torch.Generator().manual_seed(0))
+    return [[draw(shape) for _ in range(1 + num_steps)] for shape in shapes]
+
+
+def _longest_period(config: OptimizerConfig, cls: type[torch.optim.Optimizer]) -> int:
+    options = {key: each.default for key, each in options_of(cls).items()} | dict(config.options or {})
+    return max((each for each in options.values() if type(each) is int and each <= _MAX_PERIOD), default=0)
+
+
+def _check_closure(config: OptimizerConfig, cls: type[torch.optim.Optimizer], case: _Case) -> None:
+    """Refuse a class that runs without a closure, but would use one to take the gradient elsewhere."""
+    if "closure" not in inspect.signature(cls.step).parameters:
+        return
+    parameter = nn.Parameter(case[0].clone())
+    optimizer = _construct(config, [parameter])
+    seen: list[Tensor] = []
+
+    def closure() -> Tensor:
+        seen.append(parameter.detach().clone())
+        return torch.ones((), dtype=parameter.dtype)
+
+    for gradient in case[1:]:
+        before = parameter.detach().clone()
+        parameter.grad = gradient.clone()
+        seen.clear()
+        optimizer.step(closure=closure)
+        if not all(torch.allclose(each, before, rtol=0, atol=0, equal_nan=True) for each in seen):
+            raise ConfigError(
+                f"a step has one gradient, but {config.kind} needs a closure to take it at other weights",
+                where=source_of(cls.step),
+                fix="choose a variant of the optimizer that works without a closure",
+            )
 
 
 def _check_dims(config: OptimizerConfig, cls: type[torch.optim.Optimizer], cases: Sequence[_Case]) -> None:
-    """Try a matrix first: if only other shapes fail, the optimizer can still have the hidden matrices."""
-    for case in sorted(cases, key=lambda case: case[0].dim() != 2):
-        shape = list(case[0].shape)
-        try:
-            with blaming(cls, f"optimizer, in a trial on a parameter {shape}", ConfigError):
-                _plain(config, [case])
-        except ConfigError as error:
-            if len(shape) == 2:
-                raise
+    """A class that fails only on other shapes than a matrix can still have the hidden matrices."""
+    for case in cases:
+        if (error := _find_error(config, cls, case)) is not None:
             fix = "if it is meant for matrices: --set jobs.JOB.config.optimizer.applies_to=hidden_matrices"
             raise ConfigError(error.what, where=error.where, got=error.got, fix=fix) from error
 
@@ -118,24 +193,29 @@ def _check_dims(config: OptimizerConfig, cls: type[torch.optim.Optimizer], cases
 def _check_departures(
     config: OptimizerConfig, cls: type[torch.optim.Optimizer], cases: Sequence[_Case], *, is_elementwise: bool
 ) -> None:
-    expected = _plain(config, cases)
+    expected, shared = _plain(config, cases)
 
     def check(run: Callable[[_Case], Tensor], what: str, fix: str) -> None:
         for case, wanted in zip(cases, expected, strict=True):
-            if not torch.allclose(run(case), wanted, rtol=1e-9, atol=1e-12, equal_nan=True):
+            if not _is_close(run(case), wanted):
                 raise ConfigError(f"{config.kind} {what}", where=source_of(cls.step), fix=fix)
 
-    again = dict(zip(map(id, cases), _plain(config, cases), strict=True))
+    again = dict(zip(map(id, cases), _plain(config, cases)[0], strict=True))
     check(
         lambda case: again[id(case)],
         "gives another result each time, so a training could not be resumed to the same weights",
         "keep state in self.state[parameter], not in the class or module, and draw no random numbers",
     )
-    check(
-        lambda case: _plain(config, [case])[0],
-        "updates a parameter by what it sees in others, which may be on other ranks",
-        "update each parameter by its own gradient and state; optimizer.max_gradient_norm clips globally",
-    )
+    for case, wanted in zip(cases, expected, strict=True) if len(cases) > 1 else ():
+        [result], own = _plain(config, [case])
+        # A sum over all parameters shows in the group long before it changes the weights, as in D-Adaptation.
+        if own != shared or not _is_close(result, wanted):
+            raise ConfigError(
+                f"{config.kind} updates a parameter by what it sees in others, which may be on other ranks",
+                where=source_of(cls.step),
+                fix="update each parameter by its own gradient and state; "
+                "optimizer.max_gradient_norm clips globally",
+            )
     check(
         functools.partial(_restarted, config),
         "keeps state that it does not declare, which a checkpoint would lose",
@@ -143,10 +223,18 @@ def _check_departures(
     )
     if is_elementwise:
         check(
-            lambda case: torch.cat([_restarted(config, [each[rows] for each in case]) for rows in _HALVES]),
+            lambda case: torch.cat(
+                [_restarted(config, [each[rows] for each in case]) for rows in _HALVES], 1
+            ),
             "says is_elementwise, but gives another result on a part of a parameter",
             "remove is_elementwise: it then gets whole parameters",
         )
+
+
+def _is_close(result: Tensor, expected: Tensor) -> bool:
+    if result.dtype == torch.float64:
+        return torch.allclose(result, expected, rtol=1e-9, atol=1e-12, equal_nan=True)
+    return torch.allclose(result, expected, rtol=1e-5, atol=1e-6, equal_nan=True)
 
 
 def _scales_decay(config: OptimizerConfig, case: _Case) -> bool:
@@ -164,29 +252,66 @@ def _scales_decay(config: OptimizerConfig, case: _Case) -> bool:
     return bool((first - second).norm() < 0.01 * first.norm())
 
 
-def _plain(config: OptimizerConfig, cases: Sequence[_Case]) -> list[Tensor]:
-    """Return the parameters after the steps of one optimizer."""
+def _construct(config: OptimizerConfig, parameters: Sequence[Tensor]) -> Any:
+    """Return the optimizer as a script makes it. The trainer does not use this, so the trial tests its way."""
+    cls = find_optimizer(config.kind)
+    options = copy.deepcopy(checked_options(config.kind, config.options or {}))
+    if "lr" in options_of(cls):
+        options["lr"] = max(_RATES)
+    if "weight_decay" in options_of(cls):
+        options["weight_decay"] = config.weight_decay
+    if config.group_options is None:
+        optimizer = cls(parameters, **options)
+    else:
+        optimizer = cls([{"params": parameters, **copy.deepcopy(config.group_options)}], **options)
+    if has_modes(cls):
+        optimizer.train()
+    return optimizer
+
+
+def _plain(config: OptimizerConfig, cases: Sequence[_Case]) -> tuple[list[Tensor], str]:
+    """Run one optimizer on some parameters.
+
+    Returns:
+        Each parameter, stacked with its values after ``eval()``; and the numbers in the first group, as text.
+    """
     parameters = [nn.Parameter(case[0].clone()) for case in cases]
-    optimizer = construct(config, parameters)
-    for step, rate in enumerate(_RATES, 1):
-        optimizer.param_groups[0]["lr"] = rate
+    optimizer = _construct(config, parameters)
+    for step in range(1, len(cases[0])):
+        for group in optimizer.param_groups:
+            group["lr"] = _RATES[step % len(_RATES)]
         for parameter, case in zip(parameters, cases, strict=True):
             parameter.grad = case[step].clone()
         optimizer.step()
-    return [parameter.detach() for parameter in parameters]
+    numbers = {key: float(each) for key, each in optimizer.param_groups[0].items() if _is_number(each)}
+    trained = [parameter.detach().clone() for parameter in parameters]
+    if has_modes(type(optimizer)):
+        optimizer.eval()
+    results = [torch.stack([each, last.detach()]) for each, last in zip(trained, parameters, strict=True)]
+    return results, repr(numbers)
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, float) or (isinstance(value, Tensor) and value.numel() == 1)
 
 
 def _restarted(config: OptimizerConfig, case: _Case) -> Tensor:
-    """Return a parameter after steps of which each begins with nothing but what a checkpoint holds."""
+    """Return the same after steps of which some begin with nothing but what a checkpoint holds."""
     values = case[0].clone()
-    saved: dict[str, Tensor] = {}
-    for step, rate in enumerate(_RATES, 1):
-        update = ParameterUpdate(config, values)
-        for name, tensor in saved.items():
-            update.state[name].copy_(tensor)
+    update = ParameterUpdate(config, values)
+    for step in range(1, len(case)):
+        if step in (2, 3, len(case) - 8, len(case) - 3):
+            saved = update.state
+            update = ParameterUpdate(config, values)
+            for name, tensor in saved.items():
+                update.state[name].copy_(tensor)
+        update.peak_rate = max(_RATES)
+        rate = _RATES[step % len(_RATES)]
         gradient = case[step].clone()
         update.step(
             values, gradient, is_first=step == 1, learning_rate=rate, weight_decay=config.weight_decay
         )
-        saved = update.state
-    return values
+    evaluated = values.clone()
+    if has_modes(find_optimizer(config.kind)):
+        update.evaluate(evaluated)
+    return torch.stack([values, evaluated])

@@ -18,9 +18,9 @@ from tokenmill.parallel.layout import Placement
 from tokenmill.parallel.whole_matrices import WholeParameter, WholeParameters
 from tokenmill.training.optimization.class_options import find_optimizer
 from tokenmill.training.optimization.entry import PROBE_SHAPES, is_expert_stack
-from tokenmill.training.optimization.optimizer import AdamW, PlacedState, rule_for
+from tokenmill.training.optimization.optimizer import TRAINING_KIND, AdamW, PlacedState, rule_for
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig, ParameterRule
-from tokenmill.training.optimization.parameter_update import ParameterUpdate
+from tokenmill.training.optimization.parameter_update import CHANGES, ParameterUpdate
 from tokenmill.training.optimization.table import entry_of
 
 __all__ = ["TorchOptimizer"]
@@ -45,8 +45,9 @@ class TorchOptimizer(AdamW):
         others = {name: each for name, each in rows.items() if name not in self._rows}
         rule_names = {name: each.stored_name for name, each in others.items()}
         super().__init__({name: each.values for name, each in others.items()}, config, rule_names=rule_names)
+        self.has_modes = entry.has_modes
         for name, each in self._rows.items():
-            self._add_state(name, each.values.detach(), kinds=())
+            self._add_state(name, each.values.detach(), kinds=(TRAINING_KIND,) if self.has_modes else ())
         self._rules = self._choose_rules(lambda name, num_dims: rule_for(config.rules, name, num_dims))
         self._whole = WholeParameters(self._rows, everyone, is_expert_stack) if entry.needs_whole else None
         # all ranks must send one dtype, also those without such parameters
@@ -93,6 +94,7 @@ class TorchOptimizer(AdamW):
             # As in AdamW, the factor of a rule or of muP changes the update, and not the decay.
             divisor = rule.learning_rate_factor if self._scales_decay and rule.learning_rate_factor else 1.0
             during = f"update {self.num_updates} of {stored_name} on rank {self._everyone.rank}"
+            self._updates[key].peak_rate = self.peak_learning_rate
             with blaming(self._class, during):
                 self._updates[key].step(
                     values,
@@ -103,6 +105,40 @@ class TorchOptimizer(AdamW):
                     eps_factor=rule.eps_factor,
                 )
 
+        self._apply(update, gradients)
+
+    @torch.no_grad()
+    def eval(self) -> None:
+        """As ``AdamW.eval``. The training does not depend on how often it is called."""
+        if not self.has_modes:
+            return
+        for name in self._rows:
+            self._moments[name][TRAINING_KIND].copy_(self._masters[name])
+
+        def evaluate(key: str, stored_name: str, values: Tensor, _gradient: Tensor) -> None:
+            if self._rules[stored_name].frozen:
+                return
+            self._updates[key].peak_rate = self.peak_learning_rate
+            with blaming(self._class, f"eval() of {stored_name} on rank {self._everyone.rank}"):
+                self._updates[key].evaluate(values)
+
+        if self.num_updates:
+            self._apply(evaluate, self._masters)
+
+    @torch.no_grad()
+    def train(self) -> None:
+        """As ``AdamW.train``."""
+        for update in self._updates.values():
+            update.restart()
+        if self.has_modes:
+            for name in self._rows:
+                self._masters[name].copy_(self._moments[name][TRAINING_KIND])
+            self._shorten(list(self._rows))
+
+    def _apply(
+        self, update: Callable[[str, str, Tensor, Tensor], None], gradients: Mapping[str, Tensor]
+    ) -> None:
+        """Call a function with key, stored name, masters and gradient of all that this rank updates."""
         if self._whole is None:
             for name in self._updates:
                 update(name, self._rows[name].stored_name, self._masters[name], gradients[name])
@@ -129,12 +165,14 @@ class TorchOptimizer(AdamW):
                 yield PlacedState(stored, tensor.movedim(0, rows.dim), rows.placement, rows.replicas)
             else:  # such as the step's number: all holders have the same, and that of the first rows saves it
                 is_first = rows.placement.is_owner and not any(rows.placement.offset)
-                yield PlacedState(stored, tensor, _whole(tensor, is_owner=is_first), rows.replicas)
+                placement = _whole(tensor, is_owner=is_first)
+                yield PlacedState(stored, tensor, placement, rows.replicas, kind == CHANGES)
 
     def _state_of_whole(self, each: WholeParameter) -> Iterator[PlacedState]:
         for kind, tensor in self._updates[each.key].state.items():
             placement = _whole(tensor, is_owner=each.replica == 0)
-            yield PlacedState(f"state_{kind}.{each.key}", tensor, placement, alone(self._everyone.device))
+            replicas = alone(self._everyone.device)
+            yield PlacedState(f"state_{kind}.{each.key}", tensor, placement, replicas, kind == CHANGES)
 
 
 def _whole(tensor: Tensor, *, is_owner: bool) -> Placement:

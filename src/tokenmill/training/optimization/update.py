@@ -14,7 +14,7 @@ from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.training.optimization.clipping import all_names, clip_scale, gradient_norm
 from tokenmill.training.optimization.guard import Guard, GuardConfig, Verdict
-from tokenmill.training.optimization.optimizer import AdamW, rule_for
+from tokenmill.training.optimization.optimizer import DEFAULT_PEAK_RATE, AdamW, rule_for
 from tokenmill.training.optimization.optimizer_config import (
     VECTORS_DO_NOT_DECAY,
     OptimizerConfig,
@@ -54,6 +54,7 @@ class GuardedOptimizer:
         everyone: all ranks.
         model: the model, with whose names custom rules are matched and checked; None: they are not.
         mup: rules whose factors of learning rate and eps multiply those of custom rules.
+        peak_learning_rate: of the schedule; a ``torch.optim`` class is constructed with it.
 
     Attributes:
         optimizer: the one that the config names, with its state.
@@ -68,6 +69,7 @@ class GuardedOptimizer:
         *,
         model: TransformerConfig | None = None,
         mup: Sequence[ParameterRule] = (),
+        peak_learning_rate: float = DEFAULT_PEAK_RATE,
     ) -> None:
         self._chunks = chunks
         self._max_norm = config.max_gradient_norm
@@ -82,6 +84,7 @@ class GuardedOptimizer:
         # Custom rules are assigned at the first step, since their meaning depends on the restored checkpoint.
         initial = config if self._model is None else replace(config, rules=VECTORS_DO_NOT_DECAY)
         self.optimizer = build_optimizer(chunks, initial, everyone)
+        self.optimizer.peak_learning_rate = peak_learning_rate
         self._names = all_names((name for buckets in chunks for name in buckets.rows), everyone)
 
     def step(

@@ -178,5 +178,6 @@ def build_spec(config: TrainingConfig, model: TransformerConfig, *, is_gpu: bool
     if isinstance(config, TrainerConfig):  # a custom trainer's config need not have these fields
         copies = measure_losses(config.losses, model, cp=config.parallel.cp)
         spec = replace(spec, triton=config.triton, plain=config.plain)
-        return replace(spec, optimizer=entry_of(config.optimizer), loss_copies=copies)
+        optimizer = replace(entry_of(config.optimizer), has_ema=config.ema_decay > 0)
+        return replace(spec, optimizer=optimizer, loss_copies=copies)
     return spec

@@ -1,0 +1,103 @@
+"""A step as callbacks see it, before the update and after it."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from tokenmill.parallel.collectives import all_reduce, gather_objects
+from tokenmill.training.parallel_model import ParallelModel
+
+__all__: list[str] = []
+
+Summand = Callable[[str, Tensor], Tensor | float]
+"""Name of a parameter and a flat part of it -> a number."""
+Edit = Callable[[str, Tensor], Tensor | None]
+"""Name of a parameter and its whole values -> new values, or None after a change in place."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Step:
+    number: int
+    """From 1."""
+    consumed_tokens: int
+    loss: float
+    learning_rate: float
+    is_logged: bool
+    """It is logged even if no callback returns metrics."""
+    model: ParallelModel
+    """This rank's shard, whose parameters a callback must not change."""
+
+    @property
+    def rank(self) -> int:
+        """The rank on which the callback runs."""
+        return self.model.layout.everyone.rank
+
+    def sum_over_weights(self, function: Summand) -> float:
+        """Return the sum of ``function(name, values)`` over parts that hold each weight once.
+
+        All ranks must call it. A part is flat, in float64, and depends on the layout, so the function should
+        itself be a sum over the values.
+        """
+        total = torch.zeros((), dtype=torch.float64, device=self.model.device)
+        for name, values in self._parts(of_gradients=False):
+            total += function(name, values)
+        return float(all_reduce(total, self.model.layout.everyone))
+
+    def weight_sums(self, function: Summand) -> dict[str, float]:
+        """Return the sum of ``sum_over_weights`` for each parameter of the model, by its name."""
+        return self._sum_by_name(function, self._parts(of_gradients=False))
+
+    def _parts(self, *, of_gradients: bool) -> Iterator[tuple[str, Tensor]]:
+        for buckets in self.model.buckets:
+            for name, rows in buckets.rows.items():
+                if rows.placement.is_owner and rows.replicas.rank == 0 and rows.values.numel():
+                    values = buckets.gradients[name] if of_gradients else rows.values
+                    yield rows.stored_name, values.to(torch.float64, copy=True).flatten()
+
+    def _sum_by_name(self, function: Summand, parts: Iterable[tuple[str, Tensor]]) -> dict[str, float]:
+        local = [(name, function(name, values)) for name, values in parts]
+        sums: dict[str, float] = defaultdict(float)
+        numbers = [(name, float(value)) for name, value in local]  # only now, since it waits for the device
+        for of_rank in gather_objects(numbers, self.model.layout.everyone):
+            for name, number in of_rank:
+                sums[name] += number
+        return dict(sorted(sums.items()))
+
+
+@dataclass(frozen=True, kw_only=True)
+class PendingStep(_Step):
+    """A step that has its gradients but no update yet. All but ``rank`` and ``model`` is equal on all ranks."""
+
+    def gradient_sums(self, function: Summand) -> dict[str, float]:
+        """Return ``weight_sums`` of the gradients of the whole batch, before clipping."""
+        return self._sum_by_name(function, self._parts(of_gradients=True))
+
+
+def _refuse_edit(_function: Edit, _names: str) -> None:
+    raise NotImplementedError("only a step that the trainer has made can edit weights")
+
+
+@dataclass(frozen=True, kw_only=True)
+class FinishedStep(_Step):
+    """A step that is done. All but ``rank`` and ``model`` is equal on all ranks."""
+
+    gradient_norm: float
+    """Before clipping."""
+    editor: Callable[[Edit, str], None] = field(default=_refuse_edit, repr=False)
+
+    def edit_weights(self, function: Edit, names: str = "") -> None:
+        """Replace parameters by ``function(name, values)``, in any dtype and layout. All ranks must call it.
+
+        Args:
+            function: gets the whole master weights of a parameter, or of one expert. It returns new values,
+                or changes them in place. It runs on some of the ranks, so it must neither communicate nor
+                draw random numbers.
+            names: a regular expression that is searched in the names; only those parameters are gathered.
+
+        Raises:
+            ConfigError: no name matches, or the function returned another shape.
+        """
+        self.editor(function, names)
