@@ -9,6 +9,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+import schedulefree
 import torch
 from lib.alignment_jobs import (
     METHODS,
@@ -32,6 +33,7 @@ from tokenmill.executors.job import Sharding, TaskStopped
 from tokenmill.executors.training_status import read_training_statuses
 from tokenmill.kernels.checking.fast_paths import recording_use
 from tokenmill.models.presets import preset
+from tokenmill.training.optimization.torch_optimizer import TorchOptimizer
 from tokenmill.values import build
 
 ROOT = Path(__file__).parents[2]
@@ -128,6 +130,36 @@ def test_a_stop_saves_and_the_next_attempt_ends_alike(small, tmp_path):
     resumed, whole = (trained("reinforce", small, tmp_path / name) for name in "ab")
     torch.testing.assert_close(weights(resumed), weights(whole), rtol=0, atol=0)
     assert [each["step"] for each in metrics_of(resumed)] == [1, 2, 3]
+
+
+@pytest.mark.slow_except("dpo")
+@pytest.mark.parametrize("method", ["dpo", "reinforce"])
+def test_a_schedule_free_optimizer_hands_over_its_average_across_a_stop(method, small, tmp_path, monkeypatch):
+    module, kind, own = METHODS[method]
+    options = {"kind": "schedulefree.SGDScheduleFree", "weight_decay": 0}
+    config = own | {"batch_size": 8, "num_steps": 3, "learning_rate": 0.01, "optimizer": options}
+    config |= {"dtype": "float64", "heldout_every_steps": 1}
+    start = checkpoint.open_pieces(small[kind]["checkpoint"]).tensors()
+    expected = {name: torch.nn.Parameter(each.double()) for name, each in start.items()}
+    plain = schedulefree.SGDScheduleFree(expected.values(), lr=0.01)
+    plain.train()
+    step = TorchOptimizer.step
+
+    def step_both(self, gradients, *, learning_rate, scale, weight_decay):
+        for name, masters in self.masters.items():
+            torch.testing.assert_close(masters, expected[name], rtol=0, atol=1e-12)
+            expected[name].grad = scale * gradients[name]
+        plain.param_groups[0]["lr"] = learning_rate
+        plain.step()
+        step(self, gradients, learning_rate=learning_rate, scale=scale, weight_decay=weight_decay)
+
+    monkeypatch.setattr(TorchOptimizer, "step", step_both)
+    task = replace(task_of(tmp_path, small[kind]), stop_requested=iter([False, False, True]).__next__)
+    with pytest.raises(TaskStopped):
+        run_task(module, config, task)
+    result = weights(run_job(module, config, tmp_path, **small[kind]))
+    plain.eval()
+    torch.testing.assert_close(result, {name: expected[name] for name in result}, rtol=0, atol=1e-12)
 
 
 def test_the_clock_saves_and_the_status_follows(small, tmp_path):

@@ -36,23 +36,34 @@ def train_with(rank: int, folder: str, inputs: Any, values: Any, stop_after: int
     return train(rank, folder, inputs, config_of(**values), f"a{stop_after}", stops, world_size)
 
 
-def plain_torch(config: TrainerConfig, urls: list[str]) -> dict[str, torch.Tensor]:
-    """The weights after a loop over whole batches, with nothing of the trainer but data and rates."""
+def plain_torch(config: TrainerConfig, urls: list[str], after_step: Any = None) -> dict[str, torch.Tensor]:
+    """The weights after a loop over whole batches, with nothing of the trainer but data and rates.
+
+    ``after_step`` gets the model, and the gradients before clipping.
+    """
     model = set_dtype(Transformer(config.model), torch.float64)
     initialise(model, seed=config.seed)
     stream = TokenStream(open_shards(urls), seq_len=config.seq_len, mask_document_starts=True)
     loader = Loader({"tokens": stream}, weights={"tokens": 1}, seed=config.seed)
     weights = dict(model.named_parameters())
     optimizers = _optimizers(config, weights)
+    for optimizer in optimizers:
+        getattr(optimizer, "train", list)()
     for step in range(1, config.num_steps + 1):
         batch = loader.batch(range((step - 1) * config.batch_size, step * config.batch_size))
         _loss(config, model, batch, step).backward()
+        gradients = {name: value.grad.clone() for name, value in weights.items()}
         torch.nn.utils.clip_grad_norm_(weights.values(), config.optimizer.max_gradient_norm)
         for optimizer in optimizers:
             for group in optimizer.param_groups:
                 group["lr"] = learning_rate(config.learning_rates(), config.consumed_tokens(step))
             optimizer.step()
             optimizer.zero_grad()
+        if after_step is not None:
+            with torch.no_grad():
+                after_step(model, gradients)
+    for optimizer in optimizers:
+        getattr(optimizer, "eval", list)()
     return {name: value.detach() for name, value in weights.items()}
 
 
@@ -61,7 +72,11 @@ def _optimizers(config: TrainerConfig, weights: dict[str, Any]) -> list[torch.op
 
     def groups(names: list[str]) -> list[dict[str, Any]]:
         decays = [chosen.weight_decay if weights[name].dim() > 1 else 0.0 for name in names]
-        return [{"params": [weights[name]], "weight_decay": d} for name, d in zip(names, decays, strict=True)]
+        more = chosen.group_options or {}
+        return [
+            {"params": [weights[name]], "weight_decay": d, **more}
+            for name, d in zip(names, decays, strict=True)
+        ]
 
     own = [
         name for name in weights if chosen.applies_to == "all" or is_hidden_matrix(name, weights[name].shape)
@@ -71,8 +86,10 @@ def _optimizers(config: TrainerConfig, weights: dict[str, Any]) -> list[torch.op
     optimizers = [torch.optim.AdamW(groups(others), betas=(0.9, 0.95))] if others else []
     if own:
         cls = pkgutil.resolve_name(chosen.kind)
-        required = {"weight_decay": 0.0} if issubclass(cls, Lion) else {}
-        optimizers.append(cls(groups(own), lr=1.0, **required, **(chosen.options or {})))
+        required = {"weight_decay": 0.0} if issubclass(cls, Lion | Remembering) else {}
+        optimizers.append(
+            cls(groups(own), lr=config.schedule.peak_learning_rate, **required, **(chosen.options or {}))
+        )
     return optimizers
 
 
@@ -113,12 +130,49 @@ class Whitened(torch.optim.Optimizer):
 
 
 class HiddenCount(Lion):
-    count = 0
+    def step(self):
+        vars(self).setdefault("calls", []).append(1)
+        self.param_groups[0]["lr"] /= len(self.calls)
+        super().step()
+
+
+class HiddenPeriod(Lion):
+    """Its hidden state acts only after a period that is among its options."""
+
+    def __init__(self, params, lr, weight_decay, period=40):
+        super().__init__(params, lr, weight_decay)
+        self.period, self.calls = period, []
 
     def step(self):
+        self.calls.append(1)
+        if len(self.calls) % self.period:
+            super().step()
+
+
+class Remembering(torch.optim.Optimizer):
+    """Remembers its first rate, counts in an attribute, and changes a value of its group only late."""
+
+    def __init__(self, params, lr, weight_decay):
+        super().__init__(params, {"lr": lr, "first_lr": lr, "weight_decay": weight_decay, "boost": 1})
+        self.count = 0
+
+    @torch.no_grad()
+    def step(self):
         self.count += 1
-        self.param_groups[0]["lr"] /= self.count
+        for group in self.param_groups:
+            for weight in group["params"]:
+                weight.mul_(1 - group["weight_decay"] * group["lr"] / group["first_lr"])
+                weight.sub_(weight.grad, alpha=group["lr"] * group["boost"] / self.count)
+            if self.count == 2:
+                group["boost"] = 2.5
+
+
+class Extrapolating(Lion):
+    @torch.no_grad()
+    def step(self, closure=None):
         super().step()
+        if closure is not None:
+            closure()
 
 
 class FalselyElementwise(Whitened):
@@ -165,7 +219,55 @@ class BadLoss:
         if self.fault == "raises":
             raise KeyError("in the loss")
         wrong = {"mean": losses.mean(), "detached": losses.detach(), "positions": losses.cumsum(1)}
+        wrong["rows"] = losses * (losses >= losses.median())
         return wrong.get(self.fault, losses)
+
+
+@dataclass(frozen=True, kw_only=True)
+class CombinesRows(BadLoss):
+    combines_rows = True
+
+
+def unit_rows(_name, values):
+    return functional.normalize(values, dim=-1)
+
+
+@dataclass(frozen=True, kw_only=True)
+class UnitRows:
+    """Normalises the rows of the matrices that tensor parallelism cuts, and reports the gradients."""
+
+    names: str = r"mlp\.down|embed"
+
+    def before_update(self, step, state):
+        return step.gradient_sums(lambda _name, values: values.square().sum())
+
+    def after_step(self, step, state):
+        step.edit_weights(unit_rows, self.names)
+
+
+@dataclass(frozen=True, kw_only=True)
+class WholeReader:
+    def after_step(self, step, state):
+        summed = step.weight_sums(lambda _name, values: values.square().sum())["embed.weight"] ** 0.5
+        with step.model.whole_weights():
+            return {"whole": next(step.model.chunks[0].parameters()).norm(), "summed": summed}
+
+    before_update = after_step
+
+
+@dataclass(frozen=True, kw_only=True)
+class DirectEdit:
+    how: str
+
+    def before_update(self, step, state):
+        weight = step.model.chunks[0].get_parameter("norm.weight")
+        if self.how == "gathered":
+            with step.model.whole_weights():
+                weight.data.neg_()
+        elif self.how == "assigned":
+            weight.data = weight.data * 2
+        else:
+            weight.fill_(2)
 
 
 @dataclass(frozen=True, kw_only=True)

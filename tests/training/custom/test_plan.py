@@ -56,6 +56,11 @@ REFUSED = {
     r"jobs.train.config.optimizer.weight_decay=0": optimizer("torch.optim.Rprop"),
     r"jobs.train.config.optimizer.applies_to=hidden_matrices": optimizer("torch.optim.Muon"),
     rf"state that it does not declare.*{LINE}": optimizer("custom_training.HiddenCount"),
+    r"HiddenPeriod keeps state that it does not declare": optimizer("custom_training.HiddenPeriod"),
+    r"needs a closure": optimizer("custom_training.Extrapolating"),
+    r"trainer sets lr in every group": optimizer("torch.optim.SGD", group_options={"lr": 1}),
+    r"would depend on microbatch_size.*combines_rows = True": loss("rows"),
+    r"share the curve heldout_loss/ema": {"ema_decay": 0.9, "compared_heldout": ["ema"]},
     rf"says is_elementwise.*{LINE}": optimizer("custom_training.FalselyElementwise"),
     rf"what it sees in others.*{LINE}": optimizer("custom_training.GlobalNorm"),
     rf"changes its form.*{LINE}: late": optimizer("custom_training.LateState"),
@@ -112,6 +117,11 @@ def test_the_planned_state_is_the_allocated_one(values):
     tensors += [tensor for kinds in built.state().values() for tensor in kinds.values()]
     [stage] = memory_of(build_spec(config, MODEL, is_gpu=False).layout(1, is_gpu=False))
     assert stage.memory.optimizer == 8 * sum(tensor.numel() for tensor in tensors)
+
+
+def test_a_loss_may_declare_that_it_combines_rows(tmp_path, inputs):
+    result = plan(tmp_path, inputs, {"losses": [{"kind": "custom_training.CombinesRows", "fault": "rows"}]})
+    assert result.exit_code == 0, result.output
 
 
 def test_the_plan_counts_the_logits_that_a_loss_keeps():

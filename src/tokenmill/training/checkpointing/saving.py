@@ -76,7 +76,7 @@ def local_tensors(chunks: Iterable[GradientBuckets], optimizer: AdamW) -> list[L
 def local_state(
     chunks: Iterable[GradientBuckets], kind: str, state: Mapping[str, Tensor]
 ) -> list[LocalTensor]:
-    """Further state of each parameter's rows, named ``optimizer.<kind>.…``; zeros if a checkpoint lacks it."""
+    """More state of each parameter's rows, named ``optimizer.<kind>.…``; zeros if a checkpoint lacks it."""
     return [
         LocalTensor(
             name=f"optimizer.{kind}.{rows.stored_name}",

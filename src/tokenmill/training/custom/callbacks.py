@@ -74,7 +74,7 @@ class Callbacks:
                     callback,
                     during,
                     f"changes {changed} directly, which master weights or sharding would undo",
-                    fix="in after_step, call step.edit_weights(lambda name, values: NEW_VALUES, names=PATTERN)",
+                    fix="in after_step, call step.edit_weights(lambda name, values: NEW, names=PATTERN)",
                 )
 
         def edit(function: Edit, names: str) -> None:

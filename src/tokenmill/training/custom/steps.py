@@ -69,7 +69,7 @@ class _Step:
 
 @dataclass(frozen=True, kw_only=True)
 class PendingStep(_Step):
-    """A step that has its gradients but no update yet. All but ``rank`` and ``model`` is equal on all ranks."""
+    """A step with gradients but no update yet. All but ``rank`` and ``model`` is equal on all ranks."""
 
     def gradient_sums(self, function: Summand) -> dict[str, float]:
         """Return ``weight_sums`` of the gradients of the whole batch, before clipping."""

@@ -40,7 +40,7 @@ def is_optimizer(cls: type[Any]) -> bool:
 
 
 def has_modes(cls: type[Any]) -> bool:
-    """Return whether an optimizer has ``train()`` and ``eval()``, which switch between two sets of weights."""
+    """Return whether a class has ``train()`` and ``eval()``, which switch between two sets of weights."""
     return all(callable(getattr(cls, name, None)) for name in ("train", "eval"))
 
 

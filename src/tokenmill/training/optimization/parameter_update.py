@@ -68,7 +68,9 @@ class ParameterUpdate:
         self._constants = {name: leaf for name, leaf in leaves.items() if not isinstance(leaf, Tensor)}
         self.state = {name: zeros for name, leaf in leaves.items() if (zeros := _zeros(leaf)) is not None}
         if not self._class.__module__.startswith("torch."):  # torch's classes keep all in ``state``
-            self.state[CHANGES] = torch.zeros(_MAX_CHANGES_BYTES // torch.int64.itemsize, dtype=torch.int64)
+            self.state[CHANGES] = torch.zeros(
+                _MAX_CHANGES_BYTES // torch.int64.itemsize, dtype=torch.int64, device="cpu"
+            )
         self._is_fresh = False
 
     @torch.no_grad()

@@ -4,8 +4,8 @@ The reference is a plain loop in torch. Each way in which the trainer departs fr
 
     an instance for each parameter ──▶ a new instance after a restart ──▶ if elementwise, some rows at a time
 
-A class with a period among its options, such as the steps between two decompositions, also gets one matrix for
-longer than that.
+A class with a period among its options, such as the steps between two decompositions, also gets one matrix
+for longer than that.
 """
 
 import copy
@@ -39,6 +39,8 @@ _NUM_STEPS = 16
 """More than the periods that classes have without an option, such as the first steps of RAdam."""
 _MAX_PERIOD = 1000
 """A larger whole number among the options is taken for a size."""
+_BATCH_ROUNDING = 0.01
+"""Share of an update by which a class may round otherwise if it stacks matrices, as some Muons do."""
 _HALVES = (slice(None, 3), slice(3, None))
 _ELEMENTWISE = {
     name_of(getattr(torch.optim, name))
@@ -206,16 +208,13 @@ def _check_departures(
         "gives another result each time, so a training could not be resumed to the same weights",
         "keep state in self.state[parameter], not in the class or module, and draw no random numbers",
     )
-    for case, wanted in zip(cases, expected, strict=True) if len(cases) > 1 else ():
-        [result], own = _plain(config, [case])
-        # A sum over all parameters shows in the group long before it changes the weights, as in D-Adaptation.
-        if own != shared or not _is_close(result, wanted):
-            raise ConfigError(
-                f"{config.kind} updates a parameter by what it sees in others, which may be on other ranks",
-                where=source_of(cls.step),
-                fix="update each parameter by its own gradient and state; "
-                "optimizer.max_gradient_norm clips globally",
-            )
+    if len(cases) > 1 and _combines(config, cases, expected, shared):
+        raise ConfigError(
+            f"{config.kind} updates a parameter by what it sees in others, which may be on other ranks",
+            where=source_of(cls.step),
+            fix="update each parameter by its own gradient and state; "
+            "optimizer.max_gradient_norm clips globally",
+        )
     check(
         functools.partial(_restarted, config),
         "keeps state that it does not declare, which a checkpoint would lose",
@@ -229,6 +228,21 @@ def _check_departures(
             "says is_elementwise, but gives another result on a part of a parameter",
             "remove is_elementwise: it then gets whole parameters",
         )
+
+
+def _combines(
+    config: OptimizerConfig, cases: Sequence[_Case], expected: Sequence[Tensor], shared: str
+) -> bool:
+    """Return whether a parameter's update depends on the others; ``_plain`` gave the last two arguments."""
+    altered, _ = _plain(config, [cases[0], [-3 * each for each in cases[1]], cases[2]])
+    if not all(_is_close(altered[index], expected[index]) for index in (0, 2)):
+        return True
+    for case, wanted in zip(cases, expected, strict=True):
+        [result], own = _plain(config, [case])
+        # A sum over all parameters shows in the group long before it changes the weights, as in D-Adaptation.
+        if own != shared or (result - wanted).norm() > _BATCH_ROUNDING * (wanted - case[0]).norm():
+            return True
+    return False
 
 
 def _is_close(result: Tensor, expected: Tensor) -> bool:
@@ -253,7 +267,7 @@ def _scales_decay(config: OptimizerConfig, case: _Case) -> bool:
 
 
 def _construct(config: OptimizerConfig, parameters: Sequence[Tensor]) -> Any:
-    """Return the optimizer as a script makes it. The trainer does not use this, so the trial tests its way."""
+    """Return the optimizer as a script makes it. The trainer has its own code, which is on trial too."""
     cls = find_optimizer(config.kind)
     options = copy.deepcopy(checked_options(config.kind, config.options or {}))
     if "lr" in options_of(cls):

@@ -112,10 +112,11 @@ class MasterWeights:
         rows = {name: each for name, each in self._rows.items() if re.search(names, each.stored_name)}
         dtypes = set().union(*gather_objects({self.rows[name].dtype for name in rows}, everyone))
         if not dtypes:
+            example = next(reversed(self._rows), "norm.weight")
             raise ConfigError(
                 "edit_weights matches no parameter",
                 where="its argument names",
-                expected=f"a regular expression for names such as {next(reversed(self._rows), 'norm.weight')}",
+                expected=f"a regular expression for names such as {example}",
                 got=names,
             )
         return WholeParameters(rows, everyone, is_expert_stack), max(dtypes, key=lambda each: each.itemsize)

@@ -1,0 +1,214 @@
+"""Optimizers of real packages, callbacks' gradients and edits, and the EMA, against loops in plain torch."""
+
+import functools
+import json
+import re
+from dataclasses import replace
+
+import pytest
+import torch
+from custom_training import config_of, plain_torch, train_with, unit_rows
+from lib.ranks import pool, succeeded
+from torch.optim import swa_utils
+from training_programs import MODEL, one_world, task_for
+from training_runs import files, metrics
+
+from tokenmill import checkpoint
+from tokenmill.errors import ConfigError
+from tokenmill.training.learner import build_learner
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig
+from tokenmill.training.optimization.table import entry_of
+from tokenmill.training.planning.memory import memory_of
+from tokenmill.training.planning.spec import build_spec
+from tokenmill.training.trainer import ports_of_training
+from tokenmill.training.training_data import open_data
+from tokenmill.training.training_loop import open_pieces, train
+from tokenmill.values import plain
+
+FREE = {"optimizer": {"kind": "schedulefree.AdamWScheduleFree"}}
+ALL = FREE | {
+    "model": plain(replace(MODEL, tied_embeddings=True)),
+    "callbacks": [{"kind": "custom_training.UnitRows"}],
+    "ema_decay": 0.7,
+}
+LAYOUTS = {
+    "fsdp": {"sharding": "parameters"},
+    "tp": {"tp": 2},
+    "zero1": {"sharding": "optimizer"},
+    "zero2": {"sharding": "gradients"},
+    "replicas": {"sharding": "none"},
+    "pp": {"pp": 2},
+}
+assert_equal = functools.partial(torch.testing.assert_close, rtol=0, atol=1e-9)
+
+
+def run(folder, inputs, values, *, stop_after=0, parallel=None):
+    if parallel is None:
+        return train_with(0, str(folder), inputs, values, stop_after, 1)
+    values = values | {"parallel": parallel, "microbatch_size": 1}
+    return succeeded(pool(2).each(train_with, str(folder), inputs, values, stop_after, 2))[0]
+
+
+def weights(folder, name="step-000004"):
+    return checkpoint.open_folder(str(folder / "progress" / name)).tensors()
+
+
+def heldout_loss(folder, inputs, values, tensors):
+    """The held-out loss of given weights, in a model with the built-in optimizer and nothing else."""
+    config = config_of(model=values["model"])
+    data = open_data(config, task_for(str(folder), inputs), open_pieces)
+    learner = build_learner(config, data.model, one_world(), data.loader)
+    for name, parameter in learner.model.chunks[0].named_parameters():
+        parameter.data.copy_(tensors.get(name, tensors["embed.weight"]))
+    return learner.evaluate(data.heldout, config.heldout_sequences)
+
+
+@pytest.mark.slow_except("Remembering", "ScheduleFreeRAdam")
+@pytest.mark.parametrize(
+    "optimizer",
+    [
+        {"kind": "custom_training.Remembering"},
+        {"kind": "pytorch_optimizer.ScheduleFreeRAdam", "options": {"betas": [0.9, 0.99]}},
+        {"kind": "pytorch_optimizer.MADGRAD"},
+    ],
+    ids=lambda optimizer: optimizer["kind"].rpartition(".")[2],
+)
+def test_a_class_equals_a_plain_loop_across_a_resume(optimizer, tmp_path, inputs):
+    values = {
+        "optimizer": optimizer,
+        "num_steps": 8,
+        "schedule": {"peak_learning_rate": 0.01, "warmup_steps": 2},
+    }
+    assert run(tmp_path, inputs, values, stop_after=6).stopped
+    run(tmp_path, inputs, values)
+    assert_equal(weights(tmp_path, "step-000008"), plain_torch(config_of(**values), inputs["tokens"]))
+
+
+def test_a_class_gets_the_keys_that_it_needs_in_its_groups():
+    config = OptimizerConfig(kind="pytorch_optimizer.Muon", applies_to="hidden_matrices")
+    with pytest.raises(ConfigError, match=r"`use_muon` must be set[\s\S]*optimizer.group_options"):
+        entry_of(config)
+    assert entry_of(replace(config, group_options={"use_muon": True})).needs_whole
+
+
+def test_a_sum_over_parameters_is_refused_before_it_shows_in_the_weights():
+    with pytest.raises(ConfigError, match="what it sees in others"):
+        entry_of(OptimizerConfig(kind="pytorch_optimizer.DAdaptAdam"))
+
+
+def test_the_arguments_of_a_base_class_may_still_be_given():
+    OptimizerConfig(kind="pytorch_optimizer.SOAP", options={"defaults": {}})
+
+
+@pytest.mark.slow_except("fsdp")
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_iterates_edits_gradients_and_ema_are_those_of_plain_torch(layout, tmp_path, inputs):
+    averaged, seen = [], []
+
+    def after_step(model, gradients):
+        for name, value in model.named_parameters():
+            if re.search(r"mlp\.down|embed", name):
+                value.copy_(unit_rows(name, value))
+        parameters = torch.nn.ParameterList(model.parameters())
+        if not averaged:
+            averaged.append(
+                swa_utils.AveragedModel(parameters, multi_avg_fn=swa_utils.get_ema_multi_avg_fn(0.7))
+            )
+        averaged[0].update_parameters(parameters)
+        seen.append({f"UnitRows/{name}": float(each.square().sum()) for name, each in gradients.items()})
+
+    expected = plain_torch(config_of(**ALL), inputs["tokens"], after_step)
+    average = dict(zip(expected, averaged[0].module, strict=True))
+    assert run(tmp_path, inputs, ALL, stop_after=2).stopped
+    outcome = run(tmp_path, inputs, ALL, parallel=LAYOUTS[layout])
+    assert_equal(weights(tmp_path), expected)
+    assert_equal(weights(tmp_path, "ema"), average)
+    assert "ema/index.json" in [each["name"] for each in outcome.outputs]
+    last = metrics(outcome, tmp_path)[-1]
+    assert {key: last[key] for key in last if key.startswith("UnitRows/")} == pytest.approx(
+        seen[-1], rel=1e-9
+    )
+    for key, tensors in {"heldout_loss": expected, "heldout_loss/ema": average}.items():
+        assert last[key] == pytest.approx(heldout_loss(tmp_path / "judge", inputs, ALL, tensors), abs=1e-9)
+
+
+def test_bfloat16_keeps_an_edit_and_resumes_to_the_same_bits_however_often_it_is_measured(tmp_path, inputs):
+    values = ALL | {"dtype": "bfloat16", "heldout_every_steps": 1}
+    assert run(tmp_path / "parts", inputs, values, stop_after=1).stopped
+    run(tmp_path / "parts", inputs, values)
+    run(tmp_path / "straight", inputs, values | {"heldout_every_steps": 4, "checkpoint_every_steps": 4})
+    shard = "shard-00000.safetensors"
+    assert files(tmp_path / "parts", 4)[shard] == files(tmp_path / "straight", 4)[shard]
+    opened = checkpoint.open_folder(str(tmp_path / "parts/progress/step-000004"))
+    norms = opened.read("optimizer.training.layers.0.mlp.down.weight").norm(dim=-1)
+    assert_equal(norms, torch.ones_like(norms), atol=1e-6)
+
+
+class Reader:
+    every_steps = 4
+
+    def __call__(self, step, model):
+        self.weights = {name: each.detach().clone() for name, each in model.chunks[0].named_parameters()}
+        return {}
+
+
+def test_an_evaluation_in_the_training_sees_the_published_weights(tmp_path, inputs):
+    hook = Reader()
+    train(config_of(**FREE), task_for(str(tmp_path), inputs), hook=hook)
+    assert_equal(hook.weights, weights(tmp_path) | {"head.weight": hook.weights["embed.weight"]}, atol=0)
+
+
+def test_a_checkpoint_of_an_earlier_release_resumes(tmp_path, inputs):
+    values = {"optimizer": {"kind": "own_ideas.training.Lion"}}
+    assert run(tmp_path, inputs, values, stop_after=2).stopped
+    folder = tmp_path / "progress/step-000002"
+    opened = checkpoint.open_folder(str(folder))
+    old = {name: opened.read(name).clone() for name in opened.names if "changed_values" not in name}
+    assert len(old) < len(opened.names)
+    boxes = {
+        name: checkpoint.Box(values=each, offset=(0,) * each.dim(), global_shape=tuple(each.shape))
+        for name, each in old.items()
+    }
+    (folder / checkpoint.INDEX_NAME).unlink()
+    checkpoint.write_index(str(folder), opened.state, [checkpoint.write_shard(str(folder), 0, boxes)])
+    run(tmp_path, inputs, values)
+    assert_equal(weights(tmp_path), plain_torch(config_of(**values), inputs["tokens"]))
+
+
+@pytest.mark.parametrize("how", ["filled", "assigned", "gathered"])
+def test_a_direct_change_of_a_parameter_is_refused(how, tmp_path, inputs):
+    values = {"callbacks": [{"kind": "custom_training.DirectEdit", "how": how}]}
+    with pytest.raises(ConfigError, match=r"changes norm.weight directly[\s\S]*step.edit_weights"):
+        run(tmp_path / "one", inputs, values)
+    values |= {"parallel": LAYOUTS["fsdp"], "microbatch_size": 1}
+    for error in pool(2).each(train_with, str(tmp_path / "two"), inputs, values, 0, 2):
+        assert "changes norm.weight directly" in str(error)
+
+
+@pytest.mark.slow_except("fsdp")
+@pytest.mark.parametrize("layout", ["fsdp", "zero2", "pp"])
+def test_reading_whole_weights_is_no_change(layout, tmp_path, inputs):
+    values = {"callbacks": [{"kind": "custom_training.WholeReader"}], "num_steps": 2}
+    last = metrics(run(tmp_path, inputs, values, parallel=LAYOUTS[layout]), tmp_path)[-1]
+    norm = weights(tmp_path, "step-000002")["embed.weight"].norm()
+    assert [last["WholeReader/whole"], last["WholeReader/summed"]] == pytest.approx([float(norm)] * 2)
+
+
+def test_an_edit_of_no_parameter_is_refused(tmp_path, inputs):
+    with pytest.raises(ConfigError, match="matches no parameter"):
+        run(tmp_path, inputs, {"callbacks": [{"kind": "custom_training.UnitRows", "names": "nothing"}]})
+
+
+@pytest.mark.parametrize("applies_to", ["all", "hidden_matrices"])
+def test_the_plan_counts_the_ema_and_the_second_iterate(applies_to):
+    config = config_of(optimizer=FREE["optimizer"] | {"applies_to": applies_to}, ema_decay=0.9)
+    held = build_learner(config, MODEL, one_world(), None).held()
+    [stage] = memory_of(build_spec(config, MODEL, is_gpu=False).layout(1, is_gpu=False))
+    assert stage.memory.optimizer == sum(each.values.nbytes for each in held if "optimizer." in each.name)
+
+
+def test_without_an_ema_a_job_is_as_before():
+    assert not re.search("ema_decay|group_options", json.dumps(plain(config_of())))
+    assert set(ports_of_training(config_of(ema_decay=0.9)).gives) - set(
+        ports_of_training(config_of()).gives
+    ) == {"ema"}
