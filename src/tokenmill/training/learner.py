@@ -110,6 +110,7 @@ class Learner:
         objective: custom losses; None: the cross-entropy alone.
         weights: the master weights.
         average: their moving average, which the caller updates; None: there is none.
+        before_update: called with step, loss and learning rate while the model's buckets hold the gradients.
         skipped: the steps to leave out.
         refused: each step that the guard has not taken, with its samples; the caller may clear the list.
         last_loss: that of the last step, even if the guard has raised.
@@ -145,6 +146,7 @@ class Learner:
         self.optimizer = self._guarded.optimizer
         self.weights = MasterWeights(model, self.optimizer)
         self.average: MovingAverage | None = None
+        self.before_update: Callable[[int, float, float], None] = lambda step, loss, rate: None
         self.objective: Objective | None = None
         self.skipped = SkippedData()
         self.refused: list[tuple[int, range]] = []
@@ -163,7 +165,6 @@ class Learner:
         overlap: bool = False,
         save: bool = False,
         own_seconds: float = 0.0,
-        before_update: Callable[[float, float], None] | None = None,
     ) -> StepResult:
         """Run one optimizer step.
 
@@ -173,7 +174,6 @@ class Learner:
             overlap: as in ``ParallelModel.share_update``.
             save: this rank asks for a checkpoint; passed on to all ranks.
             own_seconds: time that this rank worked in a recent step; passed on to all ranks.
-            before_update: called with loss and learning rate while the model's buckets hold the gradients.
 
         Raises:
             TrainingError: too many bad steps in a row.
@@ -196,8 +196,7 @@ class Learner:
         rate = learning_rate(self._schedule, consumed_tokens)
         decay = self._config.weight_decay_after(consumed_tokens, self._schedule.total_tokens)
         self.last_loss = agreed.loss
-        if before_update is not None:
-            before_update(agreed.loss, rate)
+        self.before_update(step, agreed.loss, rate)
         self.refused.append((step, samples))  # in advance, since the guard may raise
         verdict, norm = self._guarded.step(
             step, loss=agreed.loss, learning_rate=rate, weight_decay=decay, bad_ranks=agreed.bad_ranks
@@ -309,6 +308,10 @@ class Learner:
         """Return the state that is no tensor, for a checkpoint."""
         counters = self._guarded.counters() | {"skipped_samples": self._skipped_samples}
         return counters | self.average.counters() if self.average else counters
+
+    def consumed_tokens(self, step: int) -> int:
+        """Return the tokens that are consumed after a step."""
+        return self._batch_schedule.consumed_tokens(step)
 
     def samples_of(self, step: int) -> range:
         """Return the indices of a step's samples."""

@@ -300,6 +300,10 @@ class TrainerConfig:
                 fix="--set jobs.JOB.config.bigram_init_steps=0",
             )
 
+    def is_heldout_due(self, step: int) -> bool:
+        """Whether the held-out loss is measured after a step."""
+        return step == self.num_steps or step % self.heldout_every_steps == 0
+
     def heldout_sequences_at(self, step: int) -> int:
         """Sequences on which the held-out loss is measured after a step."""
         return (self.last_heldout_sequences if step == self.num_steps else 0) or self.heldout_sequences

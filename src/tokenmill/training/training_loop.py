@@ -38,7 +38,8 @@ from tokenmill.training.checkpointing.previous_run import (
 from tokenmill.training.checkpointing.saving import LocalTensor
 from tokenmill.training.checkpointing.start_model import check_places
 from tokenmill.training.compute_settings import collecting_together, compute_settings
-from tokenmill.training.custom.callbacks import Callbacks, FinishedStep, PendingStep
+from tokenmill.training.custom.callbacks import Callbacks
+from tokenmill.training.custom.calls import CallbackCalls
 from tokenmill.training.first_step.pretraining import check_learner
 from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
@@ -47,7 +48,7 @@ from tokenmill.training.learner import StepResult, build_learner
 from tokenmill.training.monitoring.heldout import HeldoutComparison, heldout_note
 from tokenmill.training.monitoring.metrics import TimeLeft
 from tokenmill.training.monitoring.profiler import StepProfiler
-from tokenmill.training.monitoring.records import measure_heldout, step_fields
+from tokenmill.training.monitoring.records import is_logged, measure_heldout, step_fields
 from tokenmill.training.monitoring.status import inherit_curves
 from tokenmill.training.monitoring.step_log import StepLog
 from tokenmill.training.monitoring.watch import Watch
@@ -135,6 +136,10 @@ class _TrainingLoop:
         self._callbacks = Callbacks(config.callbacks, world.everyone)
         self._log = StepLog(config, task, world, data)
         self._learner = build_learner(config, data.model, world, data.loader, initialise=False)
+        self._is_logged = functools.partial(is_logged, config, task, data)
+        self._calls = CallbackCalls(self._callbacks, self._learner, task, self._is_logged)
+        if config.callbacks:
+            self._learner.before_update = self._calls.before_update
         policy = SavePolicy(
             keep=config.keep_checkpoints,
             keep_every_steps=config.keep_checkpoints_every_steps,
@@ -169,8 +174,7 @@ class _TrainingLoop:
             finally:
                 self._checkpointer.close()
                 self._watch.status.write()
-            if self._learner.average:
-                self._publish_ema()
+            publish_ema(self._task, self._learner, self._checkpointer.folder(config.num_steps))
             if self._task.rank == 0:
                 self._publish_outputs()
             self._checkpointer.release()
@@ -210,12 +214,7 @@ class _TrainingLoop:
             advising = advising_on_data(self._task, self._learner.skipped, self._learner.refused)
             with self._world.everyone.own_time.working(), advising:
                 return self._learner.learn(
-                    step,
-                    stop=stop,
-                    overlap=overlap,
-                    save=save,
-                    own_seconds=own_seconds,
-                    before_update=functools.partial(self._before_update, step),
+                    step, stop=stop, overlap=overlap, save=save, own_seconds=own_seconds
                 )
 
     def _step(self, step: int) -> int:
@@ -240,7 +239,7 @@ class _TrainingLoop:
         self._watch.end_step(step, loss=result.loss, num_tokens=num_tokens, seconds=seconds)
         self._watch.compare_ranks(step, result.own_seconds)
         # Callbacks come first, since they may edit the weights that are averaged, measured and saved.
-        custom = self._call_back(step, result) if config.callbacks else {}
+        custom = self._calls.after_step(step, result) if config.callbacks else {}
         if self._learner.average and result.verdict == "take":
             self._learner.average.update()
         measured = self._measure_heldout(step) | custom
@@ -258,19 +257,8 @@ class _TrainingLoop:
         self._run_hook(step)
         return step
 
-    def _is_heldout_due(self, step: int) -> bool:
-        return step == self._config.num_steps or step % self._config.heldout_every_steps == 0
-
-    def _is_logged(self, step: int) -> bool:
-        config = self._config
-        if step in (1, config.num_steps) or step % config.log_every_steps == 0:
-            return True
-        if not self._is_heldout_due(step):
-            return False
-        return len(self._data.heldout) > 0 or any(map(self._task.inputs, config.compared_heldout))
-
     def _measure_heldout(self, step: int) -> dict[str, Any]:
-        if not self._is_heldout_due(step):
+        if not self._config.is_heldout_due(step):
             return {}
         with (
             self._task.doing("evaluation", f"the evaluation after step {step}"),
@@ -279,30 +267,6 @@ class _TrainingLoop:
         ):
             heldout = measure_heldout(self._config, step, self._learner, self._data)
             return heldout | self._comparison.measure_curves()
-
-    def _describe_step(self, step: int, loss: float, rate: float) -> dict[str, Any]:
-        """Return the fields that callbacks get both before the update and after it."""
-        return {
-            "number": step,
-            "consumed_tokens": self._batches.consumed_tokens(step),
-            "loss": loss,
-            "learning_rate": rate,
-            "is_logged": self._is_logged(step),
-            "model": self._learner.model,
-        }
-
-    def _before_update(self, step: int, loss: float, rate: float) -> None:
-        if self._config.callbacks:
-            self._callbacks.before(PendingStep(**self._describe_step(step, loss, rate)))
-
-    def _call_back(self, step: int, result: StepResult) -> dict[str, float | None]:
-        done = FinishedStep(
-            **self._describe_step(step, result.loss, result.learning_rate),
-            gradient_norm=result.gradient_norm,
-            editor=self._learner.weights.edit,
-        )
-        with self._task.doing("callback", f"the callbacks after step {step}"):
-            return self._callbacks.after(done)
 
     def _record(self, step: int, result: StepResult, measured: Mapping[str, Any]) -> dict[str, Any]:
         place = {"step": step, "consumed_tokens": self._batches.consumed_tokens(step)}
@@ -491,15 +455,6 @@ class _TrainingLoop:
             message = "num_steps has grown from %d to %d; the learning rate, last %.3g, continues from %.3g"
             log.info(message, before["num_steps"], self._config.num_steps, *rates)
         return self._record_start(step, previous.url)
-
-    def _publish_ema(self) -> None:
-        assert self._learner.average is not None
-        state = checkpoint.open_folder(self._checkpointer.folder(self._config.num_steps)).state
-        with self._task.doing("result", "the output of the moving average"):
-            held = self._learner.held()
-            if not self._learner.average.num_updates:  # every step was skipped
-                held = [item for item in held if item.name.startswith("model.")]
-            publish_ema(self._task, held, state, self._world.everyone)
 
     def _publish_outputs(self) -> None:
         publish_outputs(self._config, self._task, self._checkpointer.metrics)

@@ -8,6 +8,7 @@ from tokenmill.checkpoint import State
 from tokenmill.executors.job import Task
 from tokenmill.parallel.collectives import Group, barrier, gather_objects
 from tokenmill.training.checkpointing.saving import LocalTensor, boxes_of, tensors_to_write
+from tokenmill.training.learner import Learner
 from tokenmill.training.optimization.weights import EMA_KIND
 from tokenmill.training.trainer_config import EMA_OUTPUT
 
@@ -16,15 +17,24 @@ __all__: list[str] = []
 _PREFIX = f"optimizer.{EMA_KIND}."
 
 
-def publish_ema(task: Task, held: Sequence[LocalTensor], state: State, everyone: Group) -> None:
-    """Write the output ``ema``: the averaged parameters, and the buffers as they are. A collective.
+def publish_ema(task: Task, learner: Learner, last_url: str) -> None:
+    """Write the output ``ema``, if there is an average: its parameters, and the buffers as they are.
 
     Args:
-        task: one rank of the training.
-        held: this rank's tensors of a checkpoint; without an average among them, the weights are written.
-        state: of the training's last checkpoint.
-        everyone: all ranks.
+        task: one rank of the training; all must call this.
+        learner: this rank's, after the last step.
+        last_url: folder of the training's last checkpoint.
     """
+    if learner.average is None:
+        return
+    with task.doing("result", "the output of the moving average"):
+        held = learner.held()
+        if not learner.average.num_updates:  # every step was skipped
+            held = [item for item in held if item.name.startswith("model.")]
+        _write(task, held, checkpoint.open_folder(last_url).state, learner.model.layout.everyone)
+
+
+def _write(task: Task, held: Sequence[LocalTensor], state: State, everyone: Group) -> None:
     model = [
         replace(item, name=item.name.replace(_PREFIX, "model.", 1))
         for item in held

@@ -1,4 +1,4 @@
-"""A step as callbacks see it, before the update and after it."""
+"""A step as callbacks see it, before the update and after it. Users import both from ``callbacks``."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator

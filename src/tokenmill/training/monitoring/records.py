@@ -2,12 +2,22 @@
 
 from typing import Any
 
+from tokenmill.executors.job import Task
 from tokenmill.training.learner import Learner, StepResult
 from tokenmill.training.monitoring.metrics import finite
 from tokenmill.training.trainer_config import EMA_OUTPUT, TrainerConfig
 from tokenmill.training.training_data import TrainingData
 
 __all__ = ["measure_heldout", "step_fields"]
+
+
+def is_logged(config: TrainerConfig, task: Task, data: TrainingData, step: int) -> bool:
+    """Return whether a step gets a record even if no callback returns metrics."""
+    if step in (1, config.num_steps) or step % config.log_every_steps == 0:
+        return True
+    if not config.is_heldout_due(step):
+        return False
+    return len(data.heldout) > 0 or any(map(task.inputs, config.compared_heldout))
 
 
 def step_fields(config: TrainerConfig, step: int, result: StepResult) -> dict[str, Any]:

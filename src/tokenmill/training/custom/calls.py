@@ -1,0 +1,53 @@
+"""The calls of a training's callbacks, with the step as they see it."""
+
+from collections.abc import Callable
+from typing import Any
+
+from tokenmill.executors.job import Task
+from tokenmill.training.custom.callbacks import Callbacks, FinishedStep, PendingStep
+from tokenmill.training.learner import Learner, StepResult
+
+__all__: list[str] = []
+
+
+class CallbackCalls:
+    """Describes the steps of a learner to callbacks.
+
+    Args:
+        callbacks: those of the training.
+        learner: this rank's.
+        task: whose watchdog times them.
+        is_logged: whether a step is logged even without their metrics.
+    """
+
+    def __init__(
+        self, callbacks: Callbacks, learner: Learner, task: Task, is_logged: Callable[[int], bool]
+    ) -> None:
+        self._callbacks = callbacks
+        self._learner = learner
+        self._task = task
+        self._is_logged = is_logged
+
+    def before_update(self, step: int, loss: float, learning_rate: float) -> None:
+        """Call them while the model's buckets hold the gradients."""
+        self._callbacks.before(PendingStep(**self._describe(step, loss, learning_rate)))
+
+    def after_step(self, step: int, result: StepResult) -> dict[str, float | None]:
+        """Call them after the update, and return all their metrics of the step."""
+        done = FinishedStep(
+            **self._describe(step, result.loss, result.learning_rate),
+            gradient_norm=result.gradient_norm,
+            editor=self._learner.weights.edit,
+        )
+        with self._task.doing("callback", f"the callbacks after step {step}"):
+            return self._callbacks.after(done)
+
+    def _describe(self, step: int, loss: float, learning_rate: float) -> dict[str, Any]:
+        return {
+            "number": step,
+            "consumed_tokens": self._learner.consumed_tokens(step),
+            "loss": loss,
+            "learning_rate": learning_rate,
+            "is_logged": self._is_logged(step),
+            "model": self._learner.model,
+        }
