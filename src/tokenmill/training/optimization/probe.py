@@ -195,20 +195,20 @@ def _check_dims(config: OptimizerConfig, cls: type[torch.optim.Optimizer], cases
 def _check_departures(
     config: OptimizerConfig, cls: type[torch.optim.Optimizer], cases: Sequence[_Case], *, is_elementwise: bool
 ) -> None:
-    expected, shared = _plain(config, cases)
+    apart = [_plain(config, [case]) for case in cases]
+    expected = [result for [result], _ in apart]
 
     def check(run: Callable[[_Case], Tensor], what: str, fix: str) -> None:
         for case, wanted in zip(cases, expected, strict=True):
             if not _is_close(run(case), wanted):
                 raise ConfigError(f"{config.kind} {what}", where=source_of(cls.step), fix=fix)
 
-    again = dict(zip(map(id, cases), _plain(config, cases)[0], strict=True))
     check(
-        lambda case: again[id(case)],
+        lambda case: _plain(config, [case])[0][0],
         "gives another result each time, so a training could not be resumed to the same weights",
         "keep state in self.state[parameter], not in the class or module, and draw no random numbers",
     )
-    if len(cases) > 1 and _combines(config, cases, expected, shared):
+    if len(cases) > 1 and _combines(config, cases, apart):
         raise ConfigError(
             f"{config.kind} updates a parameter by what it sees in others, which may be on other ranks",
             where=source_of(cls.step),
@@ -231,14 +231,14 @@ def _check_departures(
 
 
 def _combines(
-    config: OptimizerConfig, cases: Sequence[_Case], expected: Sequence[Tensor], shared: str
+    config: OptimizerConfig, cases: Sequence[_Case], apart: Sequence[tuple[list[Tensor], str]]
 ) -> bool:
-    """Return whether a parameter's update depends on the others; ``_plain`` gave the last two arguments."""
+    """Return whether an update depends on other parameters; ``apart`` has ``_plain`` of each case alone."""
+    together, shared = _plain(config, cases)
     altered, _ = _plain(config, [cases[0], [-3 * each for each in cases[1]], cases[2]])
-    if not all(_is_close(altered[index], expected[index]) for index in (0, 2)):
+    if not all(_is_close(altered[index], together[index]) for index in (0, 2)):
         return True
-    for case, wanted in zip(cases, expected, strict=True):
-        [result], own = _plain(config, [case])
+    for case, wanted, ([result], own) in zip(cases, together, apart, strict=True):
         # A sum over all parameters shows in the group long before it changes the weights, as in D-Adaptation.
         if own != shared or (result - wanted).norm() > _BATCH_ROUNDING * (wanted - case[0]).norm():
             return True
