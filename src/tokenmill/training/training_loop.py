@@ -27,6 +27,7 @@ from tokenmill.training.checkpointing.checkpointer import (
     load_weights,
     read_metrics,
 )
+from tokenmill.training.checkpointing.ema import publish_ema
 from tokenmill.training.checkpointing.masters import load_masters
 from tokenmill.training.checkpointing.previous_run import (
     ANCESTORS,
@@ -37,7 +38,8 @@ from tokenmill.training.checkpointing.previous_run import (
 from tokenmill.training.checkpointing.saving import LocalTensor
 from tokenmill.training.checkpointing.start_model import check_places
 from tokenmill.training.compute_settings import collecting_together, compute_settings
-from tokenmill.training.custom.callbacks import Callbacks, FinishedStep
+from tokenmill.training.custom.callbacks import Callbacks
+from tokenmill.training.custom.calls import CallbackCalls
 from tokenmill.training.first_step.pretraining import check_learner
 from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
@@ -46,7 +48,7 @@ from tokenmill.training.learner import StepResult, build_learner
 from tokenmill.training.monitoring.heldout import HeldoutComparison, heldout_note
 from tokenmill.training.monitoring.metrics import TimeLeft
 from tokenmill.training.monitoring.profiler import StepProfiler
-from tokenmill.training.monitoring.records import measure_heldout, step_fields
+from tokenmill.training.monitoring.records import is_logged, measure_heldout, step_fields
 from tokenmill.training.monitoring.status import inherit_curves
 from tokenmill.training.monitoring.step_log import StepLog
 from tokenmill.training.monitoring.watch import Watch
@@ -134,6 +136,10 @@ class _TrainingLoop:
         self._callbacks = Callbacks(config.callbacks, world.everyone)
         self._log = StepLog(config, task, world, data)
         self._learner = build_learner(config, data.model, world, data.loader, initialise=False)
+        self._is_logged = functools.partial(is_logged, config, task, data)
+        self._calls = CallbackCalls(self._callbacks, self._learner, task, self._is_logged)
+        if config.callbacks:
+            self._learner.before_update = self._calls.before_update
         policy = SavePolicy(
             keep=config.keep_checkpoints,
             keep_every_steps=config.keep_checkpoints_every_steps,
@@ -168,6 +174,7 @@ class _TrainingLoop:
             finally:
                 self._checkpointer.close()
                 self._watch.status.write()
+            publish_ema(self._task, self._learner, self._checkpointer.folder(config.num_steps))
             if self._task.rank == 0:
                 self._publish_outputs()
             self._checkpointer.release()
@@ -231,17 +238,12 @@ class _TrainingLoop:
         self._log.count_step(num_tokens, seconds, result.document_lengths)
         self._watch.end_step(step, loss=result.loss, num_tokens=num_tokens, seconds=seconds)
         self._watch.compare_ranks(step, result.own_seconds)
-        heldout: dict[str, Any] = {}
-        if is_last or step % config.heldout_every_steps == 0:
-            with (
-                self._task.doing("evaluation", f"the evaluation after step {step}"),
-                self._watch.status.timing("evaluation"),
-            ):
-                heldout = measure_heldout(config, step, self._learner, self._data)
-                heldout |= self._comparison.measure_curves()
-        is_logged = is_last or bool(heldout) or step == 1 or step % config.log_every_steps == 0
-        custom = self._call_back(step, result, is_logged=is_logged) if config.callbacks else {}
-        record = self._record(step, result, heldout | custom) if is_logged or custom else {}
+        # Callbacks come first, since they may edit the weights that are averaged, measured and saved.
+        custom = self._calls.after_step(step, result) if config.callbacks else {}
+        if self._learner.average and result.verdict == "take":
+            self._learner.average.update()
+        measured = self._measure_heldout(step) | custom
+        record = self._record(step, result, measured) if measured or self._is_logged(step) else {}
         self._add_point(step, result, record)
         if is_last or result.stop or result.save or step % config.checkpoint_every_steps == 0:
             self._save(step)
@@ -255,18 +257,16 @@ class _TrainingLoop:
         self._run_hook(step)
         return step
 
-    def _call_back(self, step: int, result: StepResult, *, is_logged: bool) -> dict[str, float | None]:
-        done = FinishedStep(
-            number=step,
-            consumed_tokens=self._batches.consumed_tokens(step),
-            loss=result.loss,
-            gradient_norm=result.gradient_norm,
-            learning_rate=result.learning_rate,
-            is_logged=is_logged,
-            model=self._learner.model,
-        )
-        with self._task.doing("callback", f"the callbacks after step {step}"):
-            return self._callbacks.after(done)
+    def _measure_heldout(self, step: int) -> dict[str, Any]:
+        if not self._config.is_heldout_due(step):
+            return {}
+        with (
+            self._task.doing("evaluation", f"the evaluation after step {step}"),
+            self._watch.status.timing("evaluation"),
+            self._learner.weights.evaluating(),
+        ):
+            heldout = measure_heldout(self._config, step, self._learner, self._data)
+            return heldout | self._comparison.measure_curves()
 
     def _record(self, step: int, result: StepResult, measured: Mapping[str, Any]) -> dict[str, Any]:
         place = {"step": step, "consumed_tokens": self._batches.consumed_tokens(step)}
@@ -300,7 +300,11 @@ class _TrainingLoop:
         counters = self._learner.counters() | self._data.counters() | self._comparison.counters()
         counters |= self._callbacks.counters()
         counters |= {ANCESTORS: list(self._ancestors)} if self._ancestors else {}
-        with self._task.doing("save", f"the save after step {step}"), self._watch.saving(step):
+        with (
+            self._task.doing("save", f"the save after step {step}"),
+            self._watch.saving(step),
+            self._learner.weights.evaluating(),
+        ):
             self._checkpointer.save(
                 self._learner.held(),
                 step=step,
@@ -319,7 +323,8 @@ class _TrainingLoop:
         """Run the hook if it is due. If it is stopped, save, so that the next attempt runs it again."""
         try:
             self._learner.model.consumed_tokens = self._batches.consumed_tokens(step)
-            with self._watch.status.timing("evaluation"):
+            weights = self._learner.weights.evaluating if self._hook.is_due(step) else contextlib.nullcontext
+            with self._watch.status.timing("evaluation"), weights():
                 if metrics := self._hook.after(step, self._learner.model):
                     self._tracked.log(metrics, step=step)
                     tokens = self._learner.model.consumed_tokens
