@@ -32,7 +32,8 @@ def module_digests(cls: type) -> dict[str, str]:
     """Return module -> digest, for the modules of a class and what they import from their own packages."""
     digests: dict[str, str] = {}
     waiting = [base.__module__ for base in cls.__mro__]
-    packages = {name.partition(".")[0] for name in waiting} - {MAIN, "tokenmill", *sys.stdlib_module_names}
+    packages = {name.partition(".")[0] for name in waiting}
+    packages -= {MAIN, "tokenmill", "torch", *sys.stdlib_module_names}
     seen: set[str] = set()
     while waiting:
         name = waiting.pop()

@@ -32,7 +32,7 @@ _MAY_BE_ZERO = (
     "per_layer_size",
 )
 _OF_ANY_MODEL = ("tied_embeddings", "logit_soft_cap", "logit_divisor", "learned_positions", "model_type")
-_OF_WHOLE_MODELS = {
+WHOLE_OPTIONS = {
     "module": (*_OF_ANY_MODEL, "norm_eps", "rope_theta"),
     "transformers": (*_OF_ANY_MODEL, "sliding_window", "attention_soft_cap", "attention_sinks"),
 }
@@ -84,7 +84,7 @@ def _check_whole(config: Any) -> None:
     name = "module" if config.transformers is None else "transformers"
     for item in dataclasses.fields(config):
         is_set = item.default is not dataclasses.MISSING and getattr(config, item.name) != item.default
-        if is_set and item.name not in (name, *_OF_WHOLE_MODELS[name]):
+        if is_set and item.name not in (name, *WHOLE_OPTIONS[name]):
             raise ConfigError(
                 f"an option of tokenmill's own blocks, which a model with `{name}` does not have",
                 where=item.name,

@@ -13,6 +13,7 @@ from typing import Any
 
 from tokenmill.differences import find_differences
 from tokenmill.errors import ConfigError
+from tokenmill.models.config_checks import WHOLE_OPTIONS
 from tokenmill.models.parameter_shapes import block_pieces, end_pieces
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
@@ -109,7 +110,10 @@ def changed_model(
         return model
     if changes.get("rope_theta") == "auto":
         changes["rope_theta"] = _extended_rope_theta(model, context_len, options.get("seq_len", 0))
-    changed = build(TransformerConfig, _merge(_merge(plain(model), asked or {}), changes), "model")
+    values = _merge(plain(model), asked or {})
+    if changes.get("module") and not model.is_whole:  # of a preset, only the sizes are meant
+        values = {key: value for key, value in values.items() if key in (*REQUIRED_SIZES, *WHOLE_OPTIONS["module"])}
+    changed = build(TransformerConfig, _merge(values, changes), "model")
     if model.transformers is not None and changed != model:
         raise ConfigError(
             f"{model.transformers.title} cannot be changed by a training",

@@ -63,7 +63,7 @@ class StepResult:
     own_seconds: tuple[float, ...] = ()
     """The ``own_seconds`` of all ranks, in rank order."""
     terms: Mapping[str, float] = field(default_factory=dict)
-    """With custom losses, the mean of each and of the cross-entropy."""
+    """The mean of each loss from within the model; with custom losses also theirs and the cross-entropy."""
     is_left_out: bool = False
     """The user has named the step or its data, so nothing was computed: loss and norm are NaN."""
     document_lengths: tuple[int, ...] = ()
@@ -243,10 +243,13 @@ class Learner:
         )
 
     def _reduce_terms(self, num_valid: int) -> dict[str, float]:
-        if self.objective is None:
+        totals = self.model.sum_own_losses()
+        if self.objective is not None:
+            totals = totals | dict(zip(self.objective.names, self.objective.totals, strict=True))
+        if not totals:
             return {}
-        means = all_reduce(self.objective.totals, self.model.layout.everyone) / num_valid
-        return dict(zip(self.objective.names, means.tolist(), strict=True))
+        means = all_reduce(torch.stack(list(totals.values())), self.model.layout.everyone) / num_valid
+        return dict(zip(totals, means.tolist(), strict=True))
 
     def read_first_microbatch(self, step: int) -> Batch:
         """Return the whole sequences of this rank's first microbatch of a step."""

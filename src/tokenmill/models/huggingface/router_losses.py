@@ -10,6 +10,7 @@ So the second has no exact counterpart, and transformers applies it only with ``
 published files leave off. A training therefore names these weights and does not adopt them.
 """
 
+import json
 import math
 import re
 from collections.abc import Mapping
@@ -22,6 +23,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 __all__: list[str] = []
 
 _LOSS_KEY = re.compile(r"(^|_)(aux|balance|balancing|z)_loss")
+_EXPERTS_KEY = re.compile(r"(num|n|moe_num)(_local|_routed)?_experts")
 _USUAL_BALANCE_LOSS = 0.01
 """That of the presets."""
 _USUAL_BIAS_RATE = 0.001
@@ -61,6 +63,8 @@ def describe_unbalanced(model: TransformerConfig, prefix: str = "") -> tuple[str
         model: the model to train.
         prefix: the dotted key of the training's config, for the fix; empty: it is not known.
     """
+    if model.transformers is not None:
+        return _describe_whole(model.transformers.config)
     experts = model.experts
     if experts is None or model.num_dense_layers >= model.num_layers:
         return ()
@@ -79,6 +83,21 @@ def describe_unbalanced(model: TransformerConfig, prefix: str = "") -> tuple[str
     if not faults:
         return ()
     return (f"{'; '.join(faults)}. To change that: {_describe_fix(fixes, prefix)} (docs/model-families.md)",)
+
+
+def _describe_whole(config: str) -> tuple[str, ...]:
+    """Return the warning for a model that transformers runs, if it has experts."""
+    content = json.loads(config)
+    content |= content.get("text_config") or {}
+    counts = (value for key, value in content.items() if _EXPERTS_KEY.fullmatch(key))
+    if not any(isinstance(count, int) and count > 1 for count in counts):
+        return ()
+    published = ", ".join(f"{key} {weight:g}" for key, weight in (read_router_losses(content) or {}).items())
+    return (
+        "through transformers the experts train without balancing, so a few may get all tokens"
+        + (f"; the published {published} is not applied, since it depends on the microbatch" if published else "")
+        + ". To keep the routers as they are, freeze them in optimizer.rules (docs/any-model.md)",
+    )
 
 
 def _describe_fix(options: Mapping[str, float], prefix: str) -> str:

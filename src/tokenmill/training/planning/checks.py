@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
-from tokenmill.models.continued import check_tensors, describe_changes, refuse_state_of_weights
+from tokenmill.models.continued import changed_model, check_tensors, describe_changes, refuse_state_of_weights
 from tokenmill.models.huggingface.router_losses import describe_unbalanced
 from tokenmill.models.layers.idle_options import describe_idle_options
 from tokenmill.models.layers.named import BASES
@@ -123,7 +123,7 @@ def check_training(
                 f"{config.optimizer.kind}; choose one with --set {prefix}.schedule.peak_learning_rate=RATE",
             )
         layers = {name: values for name, values in (config.model_changes or {}).items() if name in BASES}
-        model = config.model or dataclasses.replace(PRESETS[TrainerConfig.preset], **layers)
+        model = config.model or changed_model(PRESETS[TrainerConfig.preset], {"model_changes": layers})
         return Findings(warnings=warnings + _check_custom_layers(config, model))
     spec = resolve_spec(config, request, tokenizer=found[0][1] if found else None)
     if start is not None and start.config is not None:

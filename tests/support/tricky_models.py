@@ -1,0 +1,129 @@
+"""Whole models with one mistake or one unusual feature each."""
+
+import os
+import signal
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.nn import functional
+
+from tokenmill.allowed_code import allow_imports
+
+ALLOWED = ["own_models", __name__]
+
+
+def allowing(rank, program, *arguments):
+    """Run a program on a rank of a pool, with these models allowed."""
+    allow_imports(ALLOWED)
+    return program(rank, *arguments)
+
+
+class Mixing(nn.Module):
+    """Adds the mean of the tokens so far, and what earlier blocks have left in a list."""
+
+    def __init__(self, width, shared):
+        super().__init__()
+        self.own = nn.Linear(width, width)
+        self.shared = shared
+        self.register_buffer("signs", torch.randn(width).sign())
+
+    def forward(self, x, earlier):
+        counts = torch.arange(1, x.shape[1] + 1, dtype=x.dtype, device=x.device)[:, None]
+        mixed = self.own(x).cumsum(1) / counts * self.signs + sum(earlier)
+        earlier.append(mixed.tanh())
+        return x + self.shared(mixed), self.own.bias.square().sum().expand(x.shape[:2])
+
+
+class Plain(nn.Module):
+    """Takes only ids. Its blocks share a layer, one stands twice, and they run from the last to the first."""
+
+    def __init__(self, config, fault: str = "none"):
+        super().__init__()
+        self.fault = fault
+        self.embed = nn.Embedding(config.vocab_size, config.hidden_size)
+        shared = nn.Linear(config.hidden_size, config.hidden_size)
+        blocks = [Mixing(config.hidden_size, shared) for _ in range(config.num_layers - 1)]
+        self.layers = nn.ModuleList([*blocks, blocks[0]][: config.num_layers - (fault == "count")])
+        self.gate = nn.Parameter(torch.zeros(()))
+        self.frozen = nn.Parameter(torch.rand(config.hidden_size), requires_grad=False)
+        self.register_buffer("calls", torch.zeros(1))
+        self.head = nn.Linear(config.hidden_size, config.vocab_size)
+        if config.tied_embeddings and fault != "untied":
+            self.head.weight = self.embed.weight
+
+    def forward(self, ids):
+        x, earlier, penalty = self.embed(ids) * self.frozen, [], 0
+        for block in reversed(self.layers):
+            x, own = block(x, earlier)
+            penalty = penalty + own
+        x = x + self.gate * self.mistake(x)
+        if self.fault == "mean":
+            return x, {"penalty": penalty.mean()}
+        return self.head(x) if self.fault == "logits" else (x.tanh(), {"penalty": 0.01 * penalty})
+
+    def mistake(self, x):
+        if self.fault == "leak" or self.fault == ("leak in training" if self.training else "leak in evaluation"):
+            return functional.pad(x, (0, 0, 0, 1))[:, 1:]
+        if self.fault == "counts":
+            self.calls += 1
+        if self.fault == "raises":
+            raise KeyError("in the model")
+        if self.fault == "reads a block":
+            return x + self.layers[0].own.bias
+        if self.fault == "batch":
+            return x.mean(0, keepdim=True)
+        return functional.dropout(x, 0.5, self.training) if self.fault == "dropout" else x
+
+
+class Packing(Plain):
+    """Takes ``attend``, but its tokens also meet in a running mean."""
+
+    def forward(self, ids, attend):
+        return super().forward(ids)
+
+
+class Forgetful(Plain):
+    """Takes ``state``, and keeps nothing in it."""
+
+    def forward(self, ids, state=None):
+        return super().forward(ids)
+
+
+class _Remembering(nn.Module):
+    last = None
+
+    def __init__(self, width):
+        super().__init__()
+        self.own = nn.Linear(width, width)
+
+    def forward(self, x):
+        before, _Remembering.last = _Remembering.last, self.own(x)
+        return x + before * _Remembering.last
+
+
+class Global(Plain):
+    """Passes values from block to block through a variable."""
+
+    def __init__(self, config):
+        super().__init__(config)
+        self.layers = nn.ModuleList(_Remembering(config.hidden_size) for _ in range(config.num_layers))
+
+    def forward(self, ids):
+        x = _Remembering.last = self.embed(ids)
+        for block in self.layers:
+            x = block(x)
+        return x
+
+
+@dataclass(frozen=True, kw_only=True)
+class KillOnce:
+    """A callback that kills the second rank after the third step, unless that has happened."""
+
+    mark: str
+
+    def after_step(self, step, state):
+        if step.number == 3 and step.rank == 1 and not Path(self.mark).exists():
+            Path(self.mark).touch()
+            os.kill(os.getpid(), signal.SIGKILL)

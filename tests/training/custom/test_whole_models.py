@@ -1,0 +1,254 @@
+"""A custom nn.Module as the whole model, against a plain loop on that module itself."""
+
+import os
+import pkgutil
+import sys
+from dataclasses import replace
+
+import pytest
+import torch
+import tricky_models
+from custom_training import config_of, train_with
+from lib.program import ROOT
+from lib.ranks import pool, succeeded
+from lib.runs import write_yaml
+from torch.nn import functional
+from training_programs import MODEL
+from training_runs import metrics
+
+import tokenmill
+from tokenmill import allowed_code, checkpoint
+from tokenmill.errors import ConfigError
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import Engine
+from tokenmill.inference.generation.decoding import Prompt
+from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.loading import folder_of
+from tokenmill.inference.requests import ScoreRequest
+from tokenmill.kernels.cross_entropy import IGNORED
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.models.parameters import initialise
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.whole.tensors import list_paths
+from tokenmill.models.whole.trial import try_whole_model
+from tokenmill.tokens.shards import open_shards
+from tokenmill.training.loader import Loader
+from tokenmill.training.parallel_config import ParallelConfig, check
+from tokenmill.training.schedules.lr import learning_rate
+from tokenmill.training.streams import TokenStream
+from tokenmill.values import plain
+
+EXAMPLES = {
+    "values": "own_models.value_embeddings.ValueEmbeddings",
+    "streams": "own_models.hyper_connections.HyperConnections",
+    "looped": "own_models.looped.Looped",
+    "multi-token": "own_models.multi_token.MultiToken",
+}
+KINDS = EXAMPLES | {"plain": "tricky_models.Plain"}
+LAYOUTS = {
+    "fsdp": {"sharding": "parameters", "recompute": "full"},
+    "zero1": {"sharding": "optimizer"},
+    "zero2": {"sharding": "gradients", "recompute": "selective"},
+}
+
+
+@pytest.fixture(autouse=True)
+def allowed(monkeypatch):
+    monkeypatch.setattr(allowed_code, "_allowed", set(tricky_models.ALLOWED))
+
+
+def sizes_of(kind, **options):
+    return replace(MODEL, num_layers=3, module={"kind": kind, **options})
+
+
+def build_plain(sizes, seed=0):
+    """The user's class itself, with the weights that a training starts from."""
+    ours = Transformer(sizes)
+    initialise(ours, seed=seed)
+    module = pkgutil.resolve_name(sizes.module["kind"])(sizes)
+    theirs = module.state_dict()
+    for name, paths in list_paths(sizes).items():
+        theirs[paths[0]].copy_(ours.state_dict()[name].view_as(theirs[paths[0]]))
+    return module.double(), ours
+
+
+def run_plain(module, ids):
+    def attend(query, key, value):
+        return functional.scaled_dot_product_attention(query, key, value, is_causal=True)
+
+    more = () if isinstance(module, tricky_models.Plain) else (torch.arange(ids.shape[1]), attend)
+    result = module(ids, *more)
+    hidden, losses = result if isinstance(result, tuple) else (result, {})
+    return module.head(hidden), losses
+
+
+def train_plain(config, urls):
+    """Return the weights after a loop over whole batches, and the own losses of its last step."""
+    module, _ = build_plain(config.model, config.seed)
+    weights = [each for each in module.parameters() if each.requires_grad]
+    groups = [{"params": [each], "weight_decay": 0.1 * (each.dim() > 1)} for each in weights]
+    optimizer = torch.optim.AdamW(groups, betas=(0.9, 0.95))
+    stream = TokenStream(open_shards(urls), seq_len=config.seq_len, mask_document_starts=True)
+    loader = Loader({"tokens": stream}, weights={"tokens": 1}, seed=config.seed)
+    for step in range(1, config.num_steps + 1):
+        batch = loader.batch(range((step - 1) * config.batch_size, step * config.batch_size))
+        logits, losses = run_plain(module, batch.inputs)
+        own = {name: each.sum() / (batch.labels != IGNORED).sum() for name, each in losses.items()}
+        (functional.cross_entropy(logits.mT, batch.labels, ignore_index=IGNORED) + sum(own.values())).backward()
+        torch.nn.utils.clip_grad_norm_(weights, 1.0)
+        for group in optimizer.param_groups:
+            group["lr"] = learning_rate(config.learning_rates(), config.consumed_tokens(step))
+        optimizer.step()
+        optimizer.zero_grad()
+    return module.state_dict(), own
+
+
+def assert_is_plain(folder, inputs, values):
+    config = config_of(**values)
+    ours = checkpoint.open_folder(str(folder)).tensors()
+    theirs, losses = train_plain(config, inputs["tokens"])
+    for name, paths in list_paths(config.model).items():
+        expected = theirs[paths[0]]
+        torch.testing.assert_close(ours[name].view_as(expected), expected, rtol=0, atol=1e-9, msg=name)
+    return losses
+
+
+@pytest.mark.parametrize(("microbatch_size", "recompute"), [(1, "full"), (4, "none")])
+@pytest.mark.parametrize("name", KINDS)
+def test_any_microbatch_size_equals_a_plain_loop(name, microbatch_size, recompute, tmp_path, inputs):
+    values = {"model": plain(sizes_of(KINDS[name])), "microbatch_size": microbatch_size}
+    values["parallel"] = {"recompute": recompute}
+    outcome = train_with(0, str(tmp_path), inputs, values, 0, 1)
+    losses = assert_is_plain(tmp_path / "progress/step-000004", inputs, values)
+    logged = {key: value for key, value in metrics(outcome, tmp_path)[-1].items() if key.startswith("loss/")}
+    assert logged == pytest.approx({f"loss/{key}": value.item() for key, value in losses.items()})
+
+
+@pytest.mark.slow_except("looped-fsdp", "plain-fsdp")
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("name", KINDS)
+def test_two_ranks_equal_a_plain_loop_and_resume_on_one(name, layout, tmp_path, inputs):
+    values = {"model": plain(sizes_of(KINDS[name])), "heldout_every_steps": 1}
+    divided = values | {"parallel": LAYOUTS[layout], "microbatch_size": 1}
+    arguments = (train_with, str(tmp_path), inputs, divided, 3, 2)
+    assert succeeded(pool(2).each(tricky_models.allowing, *arguments))[0].stopped
+    train_with(0, str(tmp_path), inputs, values, 0, 1)
+    assert_is_plain(tmp_path / "progress/step-000004", inputs, values)
+
+
+@pytest.mark.slow
+def test_groups_of_ranks_that_shard_a_looped_model_equal_a_plain_loop(tmp_path, inputs):
+    values = {"model": plain(sizes_of(EXAMPLES["looped"])), "microbatch_size": 1}
+    values["parallel"] = {"sharding": "parameters", "shard_group_size": 2}
+    succeeded(pool(4).each(tricky_models.allowing, train_with, str(tmp_path), inputs, values, 0, 4))
+    assert_is_plain(tmp_path / "progress/step-000004", inputs, values)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_a_killed_rank_changes_nothing(name, tmp_path, inputs, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
+    values = {"model": plain(sizes_of(EXAMPLES[name])), "parallel": LAYOUTS["fsdp"], "microbatch_size": 1}
+    callbacks = [{"kind": "tricky_models.KillOnce", "mark": str(tmp_path / "killed")}]
+    job = {"entry": "tokenmill.training.trainer.run", "inputs": {"tokens": "tokens"}, "layout": "gang"}
+    job |= {"config": plain(config_of(**values)) | {"callbacks": callbacks}, "resources": {"tasks": 2}}
+    recipe = {"name": name, "inputs": {"tokens": inputs["tokens"]}, "jobs": {"train": job}}
+    path = write_yaml(tmp_path / "recipe.yaml", recipe)
+    tokenmill.run(str(path), str(tmp_path / "run"), executor="processes", quiet=True)
+    assert (tmp_path / "killed").exists()
+    assert_is_plain(folder_of(f"{tmp_path}/run:train.checkpoint", "checkpoint"), inputs, values)
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_decoding_and_scoring_equal_the_module(name):
+    module, ours = build_plain(sizes_of(KINDS[name]))
+    engine = Engine(ours, EngineConfig(device="cpu", dtype="float64"))
+    prompts = [Prompt(name=str(size), ids=tuple(range(1, size))) for size in (2, 5, 20)]
+    texts = engine.generate(prompts, max_new_tokens=5, sampling=SamplingConfig(temperature=0), num_samples=2)
+    for prompt, (text, second) in zip(prompts, texts, strict=True):
+        logits, _ = run_plain(module.eval(), torch.tensor([[*prompt.ids, *text.ids[:-1]]]))
+        scores = logits[0, len(prompt.ids) - 1 :].log_softmax(-1)
+        assert text.ids == second.ids == tuple(scores.argmax(-1).tolist())
+        [[score]] = engine.loglikelihood([ScoreRequest(context=prompt.ids, continuations=(text.ids,))])
+        assert score.logprob == pytest.approx(scores.amax(-1).sum().item(), abs=1e-9)
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_sound_models_pass_the_trial(name):
+    assert try_whole_model(sizes_of(KINDS[name]), 32) == ()
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "message"),
+    [
+        ("Plain", {"fault": "leak"}, "reads later tokens"),
+        ("Plain", {"fault": "leak in training"}, r"reads later tokens(.|\n)*in training mode"),
+        ("Plain", {"fault": "leak in evaluation"}, r"reads later tokens(.|\n)*in evaluation mode"),
+        ("Plain", {"fault": "dropout"}, "draws random numbers"),
+        ("Plain", {"fault": "batch"}, "reads later tokens|other sequences"),
+        ("Plain", {"fault": "counts"}, r"changes its own tensors(.|\n)*calls"),
+        ("Plain", {"fault": "reads a block"}, r"outside the call(.|\n)*layers.0.own.bias"),
+        ("Plain", {"fault": "raises"}, r"raised KeyError(.|\n)*tricky_models.py line"),
+        ("Plain", {"fault": "mean"}, "not a number for each position"),
+        ("Plain", {"fault": "logits"}, "does not return hidden states"),
+        ("Plain", {"fault": "count"}, "an nn.ModuleList of 3 blocks"),
+        ("Plain", {"fault": "untied"}, "ties its head in another way"),
+        ("Plain", {"falt": "none"}, r"falt(.|\n)*fault"),
+        ("Plain", {"fault": 3}, "fault"),
+        ("Packing", {}, "when texts are packed"),
+        ("Forgetful", {}, "with state than without"),
+        ("Global", {}, "when its blocks are recomputed"),
+        ("KillOnce", {}, "is not an nn.Module"),
+    ],
+)
+def test_mistakes_are_refused(kind, options, message):
+    with pytest.raises(ConfigError, match=message):
+        try_whole_model(sizes_of(f"tricky_models.{kind}", **options), 32)
+
+
+def test_a_leak_is_found_in_a_model_too_large_for_real_weights():
+    sizes = replace(sizes_of("tricky_models.Plain", fault="leak"), hidden_size=4096, vocab_size=100_000)
+    with pytest.raises(ConfigError, match="reads later tokens"):
+        try_whole_model(sizes, 16)
+
+
+@pytest.mark.parametrize("axis", ["tp", "pp", "cp", "ep"])
+def test_other_parallelism_is_refused(axis):
+    with pytest.raises(ConfigError, match=f"does not support .* parallelism(.|\n)*{axis}=1"):
+        check(ParallelConfig(**{axis: 2}), sizes_of(EXAMPLES["looped"]), seq_len=16, num_microbatches=())
+
+
+def test_an_option_of_the_built_in_blocks_is_refused():
+    with pytest.raises(ConfigError, match=r"tokenmill's own blocks(.|\n)*qk_norm"):
+        replace(sizes_of(EXAMPLES["looped"]), qk_norm="head")
+
+
+def test_a_loaded_class_still_needs_permission():
+    with pytest.raises(ConfigError, match=r"--allow-module torch\.nn"):
+        Transformer(sizes_of("torch.nn.Linear"))
+
+
+def test_a_plan_counts_the_parameters_and_every_loop():
+    once, thrice = (sizes_of(EXAMPLES["looped"], num_loops=count) for count in (1, 3))
+    module, _ = build_plain(once)
+    assert once.num_parameters == sum(each.numel() for each in module.parameters())
+    matrices = sum(each.numel() for each in module.layers.parameters())
+    assert thrice.num_active_parameters == 3 * matrices + module.head.weight.numel()
+
+
+def test_each_example_has_at_most_100_lines_with_the_parts_that_they_share():
+    folder = ROOT / "tests/examples/own_models/own_models"
+    shared = len((folder / "blocks.py").read_text().splitlines())
+    for kind in EXAMPLES.values():
+        assert shared + len((folder / f"{kind.split('.')[1]}.py").read_text().splitlines()) <= 100
+
+
+@pytest.mark.parametrize("recompute", ["none", "full"])
+def test_the_losses_of_routers_are_logged_once(recompute, tmp_path, inputs):
+    """A router that is even has a balance loss of 1 in each block, and a z-loss of ln² of its experts."""
+    experts = ExpertsConfig(num_experts=4, num_active=4, intermediate_size=8, balance_loss=0.01, z_loss=0.1)
+    values = {"model": plain(replace(MODEL, experts=experts)), "parallel": {"recompute": recompute}}
+    outcome = train_with(0, str(tmp_path), inputs, values | {"mask_document_starts": False}, 0, 1)
+    first = metrics(outcome, tmp_path)[0]
+    assert first["loss/balance"] == pytest.approx(2 * 0.01, rel=1e-5)
+    assert first["loss/router_z"] == pytest.approx(2 * 0.1 * 1.386**2, rel=0.05)
