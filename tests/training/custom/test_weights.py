@@ -96,6 +96,13 @@ def test_a_sum_over_parameters_is_refused_before_it_shows_in_the_weights():
         entry_of(OptimizerConfig(kind="pytorch_optimizer.DAdaptAdam"))
 
 
+@pytest.mark.parametrize("applies_to", ["all", "hidden_matrices"])
+def test_a_slight_dependence_on_other_parameters_is_not_taken_for_rounding(applies_to):
+    config = OptimizerConfig(kind="pytorch_optimizer.Ranger21", options={"num_iterations": 100})
+    with pytest.raises(ConfigError, match="what it sees in others"):
+        entry_of(replace(config, applies_to=applies_to))
+
+
 def test_the_arguments_of_a_base_class_may_still_be_given():
     OptimizerConfig(kind="pytorch_optimizer.SOAP", options={"defaults": {}})
 

@@ -1,7 +1,6 @@
 """The options of a ``torch.optim.Optimizer`` class: the arguments of its constructor, with their types."""
 
 import contextlib
-import functools
 import inspect
 import typing
 from collections.abc import Mapping
@@ -56,7 +55,6 @@ def find_optimizer(name: str) -> type[Any]:
     return cls
 
 
-@functools.cache
 def options_of(cls: type[Any]) -> Mapping[str, Option]:
     """Return the arguments of a constructor after the parameters; with ``**kwargs``, its parent's too."""
     options: dict[str, Option] = {}

@@ -54,6 +54,7 @@ class ParameterUpdate:
     def __init__(self, config: OptimizerConfig, like: Tensor) -> None:
         self._config = config
         self._class = find_optimizer(config.kind)
+        self._arguments = set(options_of(self._class))
         self._options = checked_options(config.kind, config.options or {})
         self.peak_rate = DEFAULT_PEAK_RATE
         # Equal weights are a special case to some classes, which then make other state.
@@ -125,7 +126,7 @@ class ParameterUpdate:
 
     def _construct(self) -> None:
         scheduled = {"lr": self.peak_rate, "weight_decay": self._config.weight_decay}
-        options = {key: value for key, value in scheduled.items() if key in options_of(self._class)}
+        options = {key: value for key, value in scheduled.items() if key in self._arguments}
         parameters: list[Any] = [self._parameter]
         if self._config.group_options is not None:
             parameters = [{"params": parameters, **copy.deepcopy(self._config.group_options)}]

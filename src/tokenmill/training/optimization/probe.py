@@ -235,12 +235,16 @@ def _combines(
 ) -> bool:
     """Return whether an update depends on other parameters; ``apart`` has ``_plain`` of each case alone."""
     together, shared = _plain(config, cases)
-    altered, _ = _plain(config, [cases[0], [-3 * each for each in cases[1]], cases[2]])
+    altered, _ = _plain(config, [cases[0], [each**3 + 1 for each in cases[1]], cases[2]])
     if not all(_is_close(altered[index], together[index]) for index in (0, 2)):
         return True
+    may_stack = cases[0][0].shape == cases[1][0].shape
     for case, wanted, ([result], own) in zip(cases, together, apart, strict=True):
         # A sum over all parameters shows in the group long before it changes the weights, as in D-Adaptation.
-        if own != shared or (result - wanted).norm() > _BATCH_ROUNDING * (wanted - case[0]).norm():
+        if own != shared:
+            return True
+        is_rounding = may_stack and (result - wanted).norm() < _BATCH_ROUNDING * (wanted - case[0]).norm()
+        if not (is_rounding or _is_close(result, wanted)):
             return True
     return False
 

@@ -77,7 +77,7 @@ class MasterWeights:
             self.share()
 
     @torch.no_grad()
-    def edit(self, function: Callable[[str, Tensor], Tensor | None], names: str) -> None:
+    def edit(self, function: Callable[[str, Tensor], object], names: str) -> None:
         """As ``FinishedStep.edit_weights``."""
         if names not in self._edited:
             self._edited[names] = self._plan_edit(names)
@@ -91,13 +91,12 @@ class MasterWeights:
             if result is None:
                 return whole
             if not isinstance(result, Tensor) or result.shape != values.shape:
+                got = f"a tensor {list(result.shape)}" if isinstance(result, Tensor) else repr(result)[:100]
                 raise ConfigError(
                     "the function of edit_weights returned no new values",
                     where=parameter.name,
                     expected=f"a tensor {list(values.shape)}, or None after a change in place",
-                    got=f"a tensor {list(result.shape)}"
-                    if isinstance(result, Tensor)
-                    else repr(result)[:100],
+                    got=got,
                 )
             return result.reshape(whole.shape)
 
