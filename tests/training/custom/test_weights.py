@@ -201,6 +201,15 @@ def test_reading_whole_weights_is_no_change(layout, tmp_path, inputs):
     assert [last["WholeReader/whole"], last["WholeReader/summed"]] == pytest.approx([float(norm)] * 2)
 
 
+def test_the_callback_of_the_manual_works(tmp_path, inputs):
+    last = metrics(run(tmp_path, inputs, {"callbacks": [{"kind": "own_ideas.training.UnitRows"}]}), tmp_path)[
+        -1
+    ]
+    norms = [value for key, value in last.items() if key.startswith("UnitRows/")]
+    assert float(torch.tensor(norms).norm()) == pytest.approx(last["gradient_norm"])
+    assert weights(tmp_path)["layers.0.mlp.down.weight"].norm(dim=-1).sub(1).abs().max() < 1e-12
+
+
 def test_an_edit_of_no_parameter_is_refused(tmp_path, inputs):
     with pytest.raises(ConfigError, match="matches no parameter"):
         run(tmp_path, inputs, {"callbacks": [{"kind": "custom_training.UnitRows", "names": "nothing"}]})

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from tokenmill.training.custom.callbacks import FinishedStep
+from tokenmill.training.custom.callbacks import FinishedStep, PendingStep
 from tokenmill.training.custom.losses import Outputs
 
 
@@ -68,3 +68,17 @@ class Progress:
             return None
         squares = step.sum_over_weights(lambda _name, values: values.square().sum())
         return {"smooth_loss": state.get("loss", math.nan), "weight_norm": squares**0.5}
+
+
+@dataclass(frozen=True, kw_only=True)
+class UnitRows:
+    """Logs the norm of each parameter's gradient, and keeps the rows of the MLPs at length 1."""
+
+    def before_update(self, step: PendingStep, state: dict[str, Any]) -> dict[str, float] | None:
+        if not step.is_logged:
+            return None
+        squares = step.gradient_sums(lambda _name, values: values.square().sum())
+        return {name: total**0.5 for name, total in squares.items()}
+
+    def after_step(self, step: FinishedStep, state: dict[str, Any]) -> None:
+        step.edit_weights(lambda _name, values: torch.nn.functional.normalize(values, dim=-1), names=r"mlp\.")
