@@ -96,6 +96,13 @@ def test_a_sum_over_parameters_is_refused_before_it_shows_in_the_weights():
         entry_of(OptimizerConfig(kind="pytorch_optimizer.DAdaptAdam"))
 
 
+@pytest.mark.parametrize("applies_to", ["all", "hidden_matrices"])
+def test_a_slight_dependence_on_other_parameters_is_not_taken_for_rounding(applies_to):
+    config = OptimizerConfig(kind="pytorch_optimizer.Ranger21", options={"num_iterations": 100})
+    with pytest.raises(ConfigError, match="what it sees in others"):
+        entry_of(replace(config, applies_to=applies_to))
+
+
 def test_the_arguments_of_a_base_class_may_still_be_given():
     OptimizerConfig(kind="pytorch_optimizer.SOAP", options={"defaults": {}})
 
@@ -192,6 +199,15 @@ def test_reading_whole_weights_is_no_change(layout, tmp_path, inputs):
     last = metrics(run(tmp_path, inputs, values, parallel=LAYOUTS[layout]), tmp_path)[-1]
     norm = weights(tmp_path, "step-000002")["embed.weight"].norm()
     assert [last["WholeReader/whole"], last["WholeReader/summed"]] == pytest.approx([float(norm)] * 2)
+
+
+def test_the_callback_of_the_manual_works(tmp_path, inputs):
+    last = metrics(run(tmp_path, inputs, {"callbacks": [{"kind": "own_ideas.training.UnitRows"}]}), tmp_path)[
+        -1
+    ]
+    norms = [value for key, value in last.items() if key.startswith("UnitRows/")]
+    assert float(torch.tensor(norms).norm()) == pytest.approx(last["gradient_norm"])
+    assert weights(tmp_path)["layers.0.mlp.down.weight"].norm(dim=-1).sub(1).abs().max() < 1e-12
 
 
 def test_an_edit_of_no_parameter_is_refused(tmp_path, inputs):
