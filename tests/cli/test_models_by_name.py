@@ -164,7 +164,7 @@ def test_needed_files_come_once_and_then_the_hub_is_not_needed(command, run, hub
 @pytest.mark.parametrize("command", COMMANDS | PLANS)
 def test_what_cannot_be_loaded_is_refused_before_the_weights(command, run, hub, files):
     for change, expected in [
-        ({"model_type": "llama4"}, "unknown family"),
+        ({"model_type": "llama99"}, "unknown family"),
         ({"quantization_config": {"quant_method": "modelopt"}}, "unknown quantisation method"),
     ]:
         config = json.dumps(json.loads(files["config.json"]) | change).encode()

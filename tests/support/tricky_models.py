@@ -64,7 +64,9 @@ class Plain(nn.Module):
         return self.head(x) if self.fault == "logits" else (x.tanh(), {"penalty": 0.01 * penalty})
 
     def mistake(self, x):
-        if self.fault == "leak" or self.fault == ("leak in training" if self.training else "leak in evaluation"):
+        if self.fault == "leak" or self.fault == (
+            "leak in training" if self.training else "leak in evaluation"
+        ):
             return functional.pad(x, (0, 0, 0, 1))[:, 1:]
         if self.fault == "counts":
             self.calls += 1

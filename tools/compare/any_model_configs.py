@@ -32,7 +32,12 @@ def list_types() -> list[str]:
 def build_small_config(name: str, vocab_size: int, end_id: int) -> Any:
     """Return the config of a small model."""
     if name in list_published():
-        return build_config(name, vocab_size, end_id=end_id)
+        config = build_config(name, vocab_size, end_id=end_id)
+        if (
+            config.get_text_config().pad_token_id is not None
+        ):  # its row gets no gradient, so no text may have it
+            config.get_text_config().pad_token_id = vocab_size - 1
+        return config
     changes = _TABLES["changes"].get(name, {})
     config_class = transformers.CONFIG_MAPPING[name]
     return _shrink(config_class(**changes.get("needs", {})), changes, vocab_size, end_id)
@@ -58,13 +63,19 @@ def _shrink(config: Any, changes: Mapping[str, Any], vocab_size: int, end_id: in
         elif "vocab_size" in key and type(value) is int:
             options[key] = vocab_size
         elif key.endswith(("token_id", "token_index")) and value is not None:
-            options[key] = end_id if key.startswith(("eos", "pad", "bos", "decoder")) else vocab_size - 1
+            options[key] = end_id if key.startswith(("eos", "bos", "decoder")) else vocab_size - 1
     if "kv_lora_rank" in options:  # latent attention has no grouped heads, and its head_dim is that of RoPE
-        derived = {"num_key_value_heads": _SIZES["num_heads"], "head_dim": _SIZES["qk_rope_head_dim"], "qk_head_dim": 16}
+        derived = {
+            "num_key_value_heads": _SIZES["num_heads"],
+            "head_dim": _SIZES["qk_rope_head_dim"],
+            "qk_head_dim": 16,
+        }
         options |= {key: size for key, size in derived.items() if key in options or key in arguments}
     if "is_decoder" in arguments:
         options["is_decoder"] = True
-    options |= {key: value for key, value in changes.items() if key != "needs" and key not in config.sub_configs}
+    options |= {
+        key: value for key, value in changes.items() if key != "needs" and key not in config.sub_configs
+    }
     return type(config)(**copy.deepcopy({**changes.get("needs", {}), **options}))
 
 

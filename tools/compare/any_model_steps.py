@@ -3,7 +3,7 @@
     published ─► import ─► a step of SFT ─► export, generation
               └► for the families that people tune most: FSDP with a kill, LoRA, bfloat16
 
-The SFT is one step of SGD over all examples, so that a plain loop on the published model gives the same weights.
+The SFT is one step of SGD over all examples, which a plain loop on the published model repeats.
 """
 
 import copy
@@ -68,7 +68,9 @@ def _load(folder: Path) -> Any:
 
 
 def _read_losses(run: Path) -> list[float]:
-    lines = (line for path in sorted(run.glob("latest/sft/metrics/*")) for line in path.read_text().splitlines())
+    lines = (
+        line for path in sorted(run.glob("latest/sft/metrics/*")) for line in path.read_text().splitlines()
+    )
     return [row["loss"] for row in map(json.loads, lines) if row.get("loss") is not None]
 
 
@@ -105,7 +107,9 @@ class Steps:
         options |= {"schedule": "constant", "warmup_share": 0.0, "optimizer": _SGD, "microbatch_tokens": 96}
         rows = {"kind": "conversations", "heldout_share": 0.0}
         jobs = {
-            "examples": job_spec("tokenmill.alignment.prepare.run", {"rows": "rows", "tokenizer": "model"}, rows),
+            "examples": job_spec(
+                "tokenmill.alignment.prepare.run", {"rows": "rows", "tokenizer": "model"}, rows
+            ),
             "sft": {"entry": "tokenmill.alignment.sft.run", "inputs": inputs, "config": options | config},
             "export": job_spec(_EXPORT, {"checkpoint": "sft.checkpoint", "tokenizer": "examples.tokenizer"}),
         }
@@ -118,11 +122,15 @@ class Steps:
     def _run(self, name: str, model: str, config: Mapping[str, Any]) -> Path:
         run = self._folder / name
         try:
-            tokenmill.run(str(self._write_recipe(name, model, config)), str(run), executor="local", quiet=True)
+            tokenmill.run(
+                str(self._write_recipe(name, model, config)), str(run), executor="local", quiet=True
+            )
         except tokenmill.TokenmillError as error:
             is_early = not any(run.glob("jobs/*/logs/*")) and bool(error.fix)
             detail = f"{error.what}: {error.got}" if error.got else error.what
-            raise VerdictError(REFUSED if is_early else LATE, " ".join((detail if is_early else str(error)).split())) from error
+            raise VerdictError(
+                REFUSED if is_early else LATE, " ".join((detail if is_early else str(error)).split())
+            ) from error
         return run
 
     def import_model(self) -> str:
@@ -149,7 +157,9 @@ class Steps:
         piece = Piece(url=str(path), name=path.name, file_index=0, start=0, end=0, num_bytes=0)
         examples = Examples([piece], "train", ["conversations"], tokenizer_sha256_of(str(path)))
         model = copy.deepcopy(self._model)
-        optimizer = torch.optim.SGD([each for each in model.parameters() if each.requires_grad], _LEARNING_RATE)
+        optimizer = torch.optim.SGD(
+            [each for each in model.parameters() if each.requires_grad], _LEARNING_RATE
+        )
         losses = []
         for _ in range(num_steps):
             terms = []
@@ -194,7 +204,9 @@ class Steps:
         """Every token of three greedy sequences, decoded together, is the likeliest one in transformers."""
         engine = load_model(f"{self._folder / 'sft'}:sft.checkpoint", EngineConfig(device="cpu")).engine
         prompts = [Prompt(name=str(size), ids=tuple(self._material.ids[:size])) for size in (1, 6, 19)]
-        found = engine.generate(prompts, max_new_tokens=10, sampling=SamplingConfig(temperature=0), num_samples=1)
+        found = engine.generate(
+            prompts, max_new_tokens=10, sampling=SamplingConfig(temperature=0), num_samples=1
+        )
         gap = 0.0
         for prompt, [text] in zip(prompts, found, strict=True):
             require(len(text.ids) == 10, f"{len(text.ids)} tokens")
@@ -234,7 +246,7 @@ class Steps:
 
     def adapt(self) -> str:
         """PEFT gets from the adapter the model that tokenmill has merged, and every adapter has learnt."""
-        config = {"num_steps": 2, "lora": {"rank": 4, "alpha": 8}, "learning_rate": 0.1}
+        config = {"num_steps": 2, "lora": {"rank": 4, "alpha": 8}, "learning_rate": 0.01, "optimizer": {}}
         run = self._run("lora", str(self._published), config)
         adapter = run / "latest/sft/adapter"
         factors = import_module("safetensors.torch").load_file(adapter / "adapter_model.safetensors")
@@ -255,7 +267,12 @@ class Steps:
         return f"{gap:.1e} nats"
 
 
-STEPS = {"import": Steps.import_model, "SFT": Steps.tune, "export": Steps.export, "generation": Steps.generate}
+STEPS = {
+    "import": Steps.import_model,
+    "SFT": Steps.tune,
+    "export": Steps.export,
+    "generation": Steps.generate,
+}
 """Each needs the ones before it."""
 MORE_STEPS = {"FSDP with a kill": Steps.shard, "LoRA": Steps.adapt, "bfloat16": Steps.round}
 """By the default implementation, which is tokenmill's own where it has the family."""

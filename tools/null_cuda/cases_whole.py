@@ -37,7 +37,7 @@ _EXAONE_32B = {  # the sizes of LGAI-EXAONE/EXAONE-4.0-32B
     "sliding_window_pattern": 4,
     "tie_word_embeddings": False,
 }
-_H100 = ("jobs.sft.resources.gpus=1", "jobs.sft.resources.hardware=h100")
+_ONE_GPU_EACH = ("jobs.sft.resources.gpus=1",)
 
 
 def _fits(content: Mapping[str, Any], overrides: tuple[str, ...]) -> Rows:
@@ -45,7 +45,7 @@ def _fits(content: Mapping[str, Any], overrides: tuple[str, ...]) -> Rows:
     Path("model/config.json").write_text(json.dumps(content))
     save_file({"model.norm.weight": torch.ones(content["hidden_size"])}, "model/model.safetensors")
     Path("rows.jsonl").write_text("{}\n")
-    given = ("inputs.model=model", "inputs.conversations=rows.jsonl", *_H100, *overrides)
+    given = ("inputs.model=model", "inputs.conversations=rows.jsonl", *_ONE_GPU_EACH, *overrides)
     for row in run_steps(recipes.load_recipe("sft", given), HfModel("model").config, "sft"):
         limits = {"at_least": 1 - MAX_DEVIATION, "at_most": 1 + MAX_DEVIATION}
         yield row | limits | {"ok": abs(row["ratio"] - 1) <= MAX_DEVIATION}
@@ -53,7 +53,6 @@ def _fits(content: Mapping[str, Any], overrides: tuple[str, ...]) -> Rows:
 
 for _name, _overrides in {
     "on 16 GPUs": ("jobs.sft.resources.tasks=16",),
-    "on 8 GPUs": ("jobs.sft.resources.tasks=8",),
     "with LoRA on 2 GPUs": ("jobs.sft.resources.tasks=2", "jobs.sft.config.lora.rank=16"),
 }.items():
     case(f"SFT of EXAONE 4.0 32B {_name}", mode="count")(functools.partial(_fits, _EXAONE_32B, _overrides))
@@ -64,10 +63,18 @@ def _values(name: str) -> Rows:
     inputs = jobs.small_inputs(Path.cwd())["conversations"]
     build_small_model(name, 320, 0).save_pretrained("published")
     entry = "tokenmill.training.checkpointing.pretrained.run_import"
-    inputs |= jobs.run_job(entry, {}, Path("import").absolute(), model=jobs.files(Path("published").absolute()))
+    inputs |= jobs.run_job(
+        entry, {}, Path("import").absolute(), model=jobs.files(Path("published").absolute())
+    )
 
     def tune(device: str) -> list[float]:
-        config = {"device": device, "dtype": "float32", "num_steps": 2, "batch_size": 4, "learning_rate": 1e-3}
+        config = {
+            "device": device,
+            "dtype": "float32",
+            "num_steps": 2,
+            "batch_size": 4,
+            "learning_rate": 1e-3,
+        }
         records = jobs.metrics_of(jobs.run_job("sft", config, Path(device).absolute(), **inputs))
         return [record["loss"] for record in records if "loss" in record]
 
@@ -83,5 +90,5 @@ def _values(name: str) -> Rows:
     yield same_as_cpu("greedy tokens", decode)
 
 
-for _name in ("cohere2", "lfm2"):
+for _name in ("cohere2", "bloom"):
     case(f"values of {_name}", mode="compute")(functools.partial(_values, _name))

@@ -301,7 +301,9 @@ def _find_files(pieces: Sequence[Piece]) -> dict[str, str]:
     return {piece.url.rpartition("/")[2]: piece.url for piece in sorted(pieces, key=lambda p: -len(p.url))}
 
 
-def _open(pieces: Sequence[Piece], config: TransformerConfig) -> tuple[dict[str, Any], dict[str, Tensor], str]:
+def _open(
+    pieces: Sequence[Piece], config: TransformerConfig
+) -> tuple[dict[str, Any], dict[str, Tensor], str]:
     """Return the options, the tensors under the names of the model, and the URL of the tensors."""
     urls = _find_files(pieces)
     if CONFIG_NAME not in urls or WEIGHTS_NAME not in urls:

@@ -20,8 +20,8 @@ from tokenmill.evaluation.analysis import scorecard
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
 from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.inputs.model_names import hub_name, path_or_hub
-from tokenmill.executors.inputs.other_runs import results_of
 from tokenmill.executors.inputs.options import split_options
+from tokenmill.executors.inputs.other_runs import results_of
 from tokenmill.executors.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
 from tokenmill.executors.record.files import is_run
 from tokenmill.executors.record.originals import find_run_with_tokenizer

@@ -209,7 +209,11 @@ def _check_layers(config: Any) -> None:
             expected=f"numbers below num_layers={config.num_layers}, in a model with mamba or another mixer",
             got=", ".join(map(str, outside or config.attention_layers)),
         )
-    if not config.intermediate_size and not (config.mamba or config.mixer or config.feed_forward) and not config.is_whole:
+    if (
+        not config.intermediate_size
+        and not (config.mamba or config.mixer or config.feed_forward)
+        and not config.is_whole
+    ):
         raise ConfigError(
             "only a model with mamba or a custom layer may have no MLP", where="intermediate_size", got="0"
         )

@@ -112,14 +112,16 @@ def changed_model(
         changes["rope_theta"] = _extended_rope_theta(model, context_len, options.get("seq_len", 0))
     values = _merge(plain(model), asked or {})
     if changes.get("module") and not model.is_whole:  # of a preset, only the sizes are meant
-        values = {key: value for key, value in values.items() if key in (*REQUIRED_SIZES, *WHOLE_OPTIONS["module"])}
+        values = {
+            key: value for key, value in values.items() if key in (*REQUIRED_SIZES, *WHOLE_OPTIONS["module"])
+        }
     changed = build(TransformerConfig, _merge(values, changes), "model")
     if model.transformers is not None and changed != model:
         raise ConfigError(
             f"{model.transformers.title} cannot be changed by a training",
             where="model",
             got=", ".join(_list_changes(model, changed))[:300],
-            fix="leave out model, preset, vocab_size and model_changes; to change an option of the model, edit "
+            fix="leave out model, preset, vocab_size and model_changes; to change an option, edit "
             "the config.json of its folder",
         )
     return changed

@@ -95,7 +95,9 @@ def grown_vocab_size(origin: InputOrigin, vocab_size: int) -> int:
 
 
 @functools.lru_cache(maxsize=8)
-def _read_files(files: tuple[tuple[str, str], ...], listing: Callable[[], object], implementation: str) -> KnownModel | None:
+def _read_files(
+    files: tuple[tuple[str, str], ...], listing: Callable[[], object], implementation: str
+) -> KnownModel | None:
     """Describe the model in some files.
 
     Many jobs share a model whose tokenizer takes seconds to load, so the result is cached. ``listing`` is
@@ -255,13 +257,17 @@ def check_model_inputs(config: Any, request: EstimateRequest) -> Findings:
     for name in BASES:  # the job would fail on a class that is missing or not allowed
         if model.sizes.get(name):
             find_layer(name, NamedLayer.checked(model.sizes[name], model.where))
-    weights = getattr(getattr(config, "engine", None), "weights", "")
+    engine = getattr(config, "engine", None)
+    if (model.sizes.get("module") or model.sizes.get("transformers")) and model.config and model.config.whole:
+        with naming_job(request.job):
+            model.config.whole.check_layout(tp=getattr(engine, "tp", 1), pp=getattr(engine, "pp", 1))
+    weights = getattr(engine, "weights", "")
     if weights and (sizes := config_at(origins.get("checkpoint"))):
         with naming_job(request.job):
             check_quantisable(sizes, weights)
     seq_len = _seq_len_of(config)
     if not seq_len:
-        seq_len = _seq_len_of(getattr(config, "engine", None))
+        seq_len = _seq_len_of(engine)
         _check_learned_positions(model, seq_len, f"jobs.{request.job}.config.engine.seq_len")
     return Findings(warnings=positions_warning(model, seq_len))
 

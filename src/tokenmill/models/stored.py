@@ -165,7 +165,9 @@ def needs_transformers(content: Mapping[str, Any], where: str, implementation: s
     return isinstance(name, str) and name not in FAMILIES
 
 
-def read_any_config(content: Mapping[str, Any], where: str, implementation: str = "auto") -> tuple[TransformerConfig, int]:
+def read_any_config(
+    content: Mapping[str, Any], where: str, implementation: str = "auto"
+) -> tuple[TransformerConfig, int]:
     """Return the config and the context length of a model, of tokenmill's families or through transformers.
 
     Raises:
@@ -177,7 +179,9 @@ def read_any_config(content: Mapping[str, Any], where: str, implementation: str 
         return read_config(decoder_config(content, where=where), where=where)
     if importlib.util.find_spec("torch") is None:
         raise MissingExtraError.of("torch", "transformers", f"the model {content.get('model_type')}")
-    found: tuple[TransformerConfig, int] = load_with_torch("whole.published_config").describe_model(content, where)
+    found: tuple[TransformerConfig, int] = load_with_torch("whole.published_config").describe_model(
+        content, where
+    )
     return found
 
 

@@ -9,8 +9,8 @@ A hook on each unit's output marks where its backward pass begins. Autograd runs
 reverse order of their creation, so all gradients of the later units are complete by then. The collectives
 depend on the model alone, never on which gradients a rank has.
 
-A whole model calls its blocks in any order and any number of times, and may use its other parameters anywhere.
-``CallPasses`` follows its calls, and keeps those others gathered from its start to the end of its backward pass.
+A whole model calls its blocks in any order and any number of times, and may use other parameters anywhere.
+``CallPasses`` follows its calls, and keeps those others gathered until the end of the backward pass.
 """
 
 import functools
@@ -127,7 +127,9 @@ class CallPasses:
     def __init__(self, model: nn.Module, weights: ShardedWeights, gradients: ShardedGradients | None) -> None:
         self._weights = weights
         self._gradients = gradients
-        self._units = {block: f"layers.{key}" for key, block in model.get_submodule("layers").named_children()}
+        self._units = {
+            block: f"layers.{key}" for key, block in model.get_submodule("layers").named_children()
+        }
         self._device = next(model.parameters()).device
         self._calls: list[str] = []
         self._link = torch.empty(0)
@@ -146,7 +148,9 @@ class CallPasses:
             self._weights.refresh()  # the blocks that this pass has left out
         link, self._link = self._link, torch.empty(0)
         if output.requires_grad:
-            return output + _Mark.apply(link, functools.partial(self._start_backward, self._calls)).to(output.dtype)  # type: ignore[no-untyped-call,no-any-return]  # torch's
+            return output + _Mark.apply(link, functools.partial(self._start_backward, self._calls)).to(
+                output.dtype
+            )  # type: ignore[no-untyped-call,no-any-return]  # torch's
         for unit in (EMBEDDING, HEAD):
             self._weights.free(unit)
         return output

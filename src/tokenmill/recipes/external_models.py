@@ -109,7 +109,9 @@ def import_external_models(draft: RecipeDraft) -> RecipeDraft:
 def _choose_implementations(draft: RecipeDraft) -> RecipeDraft:
     """Give each import the option ``#implementation`` of its input."""
     for name, job in draft.jobs.items():
-        given = draft.inputs.get(draft.inputs_of(name).get("model", "")) if job.get("entry") == _ENTRY else None
+        given = (
+            draft.inputs.get(draft.inputs_of(name).get("model", "")) if job.get("entry") == _ENTRY else None
+        )
         for url in paths_of(given) if given else ():
             if implementation := split_options(url)[1].implementation:
                 config = {**(job.get("config") or {}), "implementation": implementation}
@@ -224,4 +226,6 @@ def _import_job(entry: str, model: str) -> JobValues:
 
 
 def _has_tokenizer(url: str) -> bool:
-    return any(file.url.endswith(_TOKENIZERS) for file in storage.list_files(storage.absolute(split_options(url)[0])))
+    return any(
+        file.url.endswith(_TOKENIZERS) for file in storage.list_files(storage.absolute(split_options(url)[0]))
+    )

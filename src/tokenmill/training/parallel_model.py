@@ -12,17 +12,16 @@ from torch import Tensor, nn
 from tokenmill.kernels.attention import (
     ScoreOptions,
     Spans,
-    attention,
     attention_with_lse,
     sinks_gradient,
     soft_capped_backward,
 )
-from tokenmill.kernels.attention_masks import PackedSequences, document_spans, packed_sequences
+from tokenmill.kernels.attention_masks import document_spans, packed_sequences
 from tokenmill.kernels.attention_merge import merge_attention
 from tokenmill.kernels.checking.fast_paths import is_off, is_on
 from tokenmill.kernels.jit import use_triton
 from tokenmill.kernels.matmuls.wide import passes_wide_check
-from tokenmill.models.attention import Attend, ForwardContext, WithinDocuments
+from tokenmill.models.attention import ForwardContext, WithinDocuments
 from tokenmill.models.experts import Experts
 from tokenmill.models.parameters import draw_box, fill_buffers, initialise, placements, set_dtype
 from tokenmill.models.rope import all_tables
@@ -50,7 +49,8 @@ from tokenmill.parallel.sharded_weights import ShardedWeights, ShardGroups, shar
 from tokenmill.parallel.unit_passes import CallPasses, UnitPasses
 from tokenmill.training.compute_settings import allow_varying_sizes, check_compiler
 from tokenmill.training.custom.losses import Objective
-from tokenmill.training.loader import Batch, document_lengths
+from tokenmill.training.document_masks import attend_within_documents
+from tokenmill.training.loader import Batch
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.recompute import block_runner, only_for
 
@@ -401,7 +401,7 @@ class ParallelModel:
             starts = document_spans(documents).first
             first = take_local(starts, layout.cp, layout.context_order).to(self.device, non_blocking=True)
         if layout.cp.size == 1 and documents is not None:
-            attend = _within_documents(documents, window, self.device)
+            attend = attend_within_documents(documents, window, self.device)
             return options | {"positions": positions - first, "attend": WithinDocuments(*attend)}
         full = None
         if documents is not None:
@@ -456,25 +456,6 @@ def _evaluation_mode(chunks: Sequence[nn.Module]) -> Iterator[None]:
                 module.train(mode)
 
 
-def _within_documents(documents: Tensor, window: int, device: torch.device) -> tuple[Attend, Attend]:
-    """Attention within documents, without and with a sliding window."""
-    lengths = document_lengths(documents)
-    whole = packed_sequences(lengths, device=device)
-    windowed = packed_sequences(lengths, window=window, device=device) if window else whole
-    return functools.partial(_attend_packed, mask=whole), functools.partial(_attend_packed, mask=windowed)
-
-
-def _attend_packed(
-    query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None, *, mask: PackedSequences
-) -> Tensor:
-    """Attention over [B, N, S, D], whose rows the mask takes end to end."""
-    query_row, key_row, value_row = (
-        each.transpose(1, 2).flatten(0, 1)[None].transpose(1, 2) for each in (query, key, value)
-    )
-    mixed_tnd = attention(query_row, key_row, value_row, mask, options).transpose(1, 2).squeeze(0)
-    return torch.unflatten(mixed_tnd, 0, (len(query), -1)).transpose(1, 2)
-
-
 def _initialise(model: Transformer, seed: int) -> None:
     if (weights := shards_of(model)) is None:
         initialise(model, seed=seed)
@@ -486,7 +467,11 @@ def _initialise(model: Transformer, seed: int) -> None:
 
 
 def _run_unit(
-    units: UnitPasses | CallPasses, inner: BlockWrapper | None, block: nn.Module, x_bph: Tensor, call: ForwardContext
+    units: UnitPasses | CallPasses,
+    inner: BlockWrapper | None,
+    block: nn.Module,
+    x_bph: Tensor,
+    call: ForwardContext,
 ) -> Tensor:
     return units.block(
         block, x_bph, lambda: block(x_bph, call) if inner is None else inner(block, x_bph, call)

@@ -138,8 +138,7 @@ class _TrainingLoop:
         self._learner = build_learner(config, data.model, world, data.loader, initialise=False)
         self._is_logged = functools.partial(is_logged, config, task, data)
         self._calls = CallbackCalls(self._callbacks, self._learner, task, self._is_logged)
-        if config.callbacks:
-            self._learner.before_update = self._calls.before_update
+        self._learner.before_update = self._calls.before_update if config.callbacks else None
         policy = SavePolicy(
             keep=config.keep_checkpoints,
             keep_every_steps=config.keep_checkpoints_every_steps,

@@ -94,7 +94,9 @@ def train_plain(config, urls):
         batch = loader.batch(range((step - 1) * config.batch_size, step * config.batch_size))
         logits, losses = run_plain(module, batch.inputs)
         own = {name: each.sum() / (batch.labels != IGNORED).sum() for name, each in losses.items()}
-        (functional.cross_entropy(logits.mT, batch.labels, ignore_index=IGNORED) + sum(own.values())).backward()
+        (
+            functional.cross_entropy(logits.mT, batch.labels, ignore_index=IGNORED) + sum(own.values())
+        ).backward()
         torch.nn.utils.clip_grad_norm_(weights, 1.0)
         for group in optimizer.param_groups:
             group["lr"] = learning_rate(config.learning_rates(), config.consumed_tokens(step))

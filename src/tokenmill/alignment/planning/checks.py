@@ -11,6 +11,7 @@ from tokenmill.tokens.origins import Vocabulary, check_same, tokenizer_at
 from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY
 from tokenmill.training.optimization.rules import RuleMatcher
 from tokenmill.training.optimization.table import check_optimizer
+from tokenmill.training.parallel_config import check
 
 __all__ = ["check_alignment"]
 
@@ -24,6 +25,7 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
         ConfigError: the inputs belong to several tokenizers, or the tokenizer has ids that a model lacks.
         FormatError: the tokenizer or a file of examples is damaged, or the model can have no adapter.
     """
+    _check_whole_models(config, request)
     warnings = [*_check_lora(config, request), *_check_rules(config, request)]
     with naming_job(request.job):
         warnings += check_optimizer(config.optimizer) if isinstance(config, TuningConfig) else ()
@@ -46,6 +48,17 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
         if model is not None and tokenizer.sha256:
             check_ids(model, tokenizer, where=f"job {request.job}, input tokenizer")
     return Findings(warnings=tuple(warnings))
+
+
+def _check_whole_models(config: object, request: EstimateRequest) -> None:
+    """Refuse the parallelism that a whole model does not support; on a CPU no estimate would."""
+    if not isinstance(config, ModelOptions):
+        return
+    for held in config.work(request.origins.keys()).models:
+        sizes = config_at(request.origins.get(held.input))
+        if sizes is not None and sizes.is_whole:
+            with naming_job(request.job):
+                check(config.parallel, sizes, seq_len=1, num_microbatches=())
 
 
 def _check_lora(config: object, request: EstimateRequest) -> tuple[str, ...]:

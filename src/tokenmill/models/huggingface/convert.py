@@ -358,14 +358,19 @@ def fold_mup_factors(config: TransformerConfig, read: Callable[[str], Tensor]) -
 
 
 def _list_parts(
-    config: TransformerConfig, read: Callable[[str], Tensor], dtype: torch.dtype, packing: QuantisedFormat | None
+    config: TransformerConfig,
+    read: Callable[[str], Tensor],
+    dtype: torch.dtype,
+    packing: QuantisedFormat | None,
 ) -> Iterator[tuple[int, _Maker]]:
     """Yield the number of values, and a function that makes them, for the tensors that go into one file."""
     exact = exact_names_of(config)
     if config.transformers is not None:
         exported = ExportedTensors(config, read)
         for names in exported.groups:
-            convert = functools.partial(exported.convert, names, lambda name: torch.float32 if name in exact else dtype)
+            convert = functools.partial(
+                exported.convert, names, lambda name: torch.float32 if name in exact else dtype
+            )
             yield exported.count_values(names), convert
         return
 

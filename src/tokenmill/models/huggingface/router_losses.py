@@ -95,7 +95,11 @@ def _describe_whole(config: str) -> tuple[str, ...]:
     published = ", ".join(f"{key} {weight:g}" for key, weight in (read_router_losses(content) or {}).items())
     return (
         "through transformers the experts train without balancing, so a few may get all tokens"
-        + (f"; the published {published} is not applied, since it depends on the microbatch" if published else "")
+        + (
+            f"; the published {published} is not applied, since it depends on the microbatch"
+            if published
+            else ""
+        )
         + ". To keep the routers as they are, freeze them in optimizer.rules (docs/any-model.md)",
     )
 

@@ -148,7 +148,9 @@ def module_options(cls: type[Any], given: Mapping[str, Any], place: Place | None
     """
     place = place or Place("model", ("module",))
     arguments = list(inspect.signature(cls).parameters.values())[1:]
-    known = {each.name: each for each in arguments if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)}
+    known = {
+        each.name: each for each in arguments if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)
+    }
     for name in given.keys() - known.keys():
         raise unknown(f"option of {name_of(cls)}", name, known, str(place.at(name)))
     hints: dict[str, Any] = {}

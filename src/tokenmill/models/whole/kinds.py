@@ -1,7 +1,7 @@
 """The two kinds of whole model, as a config names them and as plans see them. Imports no torch.
 
-To the planner, a block of a whole model is a ``Mixer`` without norms and without an MLP, whose costs come from
-a trace. To engines and to packing, a model that does not take tokenmill's attention is a recurrent one.
+To the planner, a block of a whole model is a ``Mixer`` without norms and without an MLP, whose costs come
+from a trace. To engines and to packing, a model that does not take tokenmill's attention is a recurrent one.
 """
 
 import functools
@@ -121,7 +121,7 @@ class TransformersModel(WholeKind):
     """Whether it gives the same results with tokenmill's attention, packing and KV cache."""
     cache: str = ""
     """Without these, how it decodes rightly from a cache of its own. counts: the cache gives the position;
-    takes_positions: the model must be given it; empty: in no way, so it reads the whole text for each token."""
+    takes_positions: the model must be given it; empty: it reads the whole text for each token."""
     code: str = ""
     """Its remote code, as a JSON object from file names to their text."""
 

@@ -44,7 +44,11 @@ def import_transformers() -> Any:
         raise MissingExtraError.of("transformers", "transformers", purpose) from error
     # Earlier releases read the variable only once, and the program may have imported them already.
     kernels = sys.modules.get("transformers.integrations.hub_kernels")
-    if kernels is not None and vars(kernels).get("_kernels_enabled") is True and not user_variable(_HUB_KERNELS):
+    if (
+        kernels is not None
+        and vars(kernels).get("_kernels_enabled") is True
+        and not user_variable(_HUB_KERNELS)
+    ):
         vars(kernels)["_kernels_enabled"] = False
     return transformers
 
@@ -93,7 +97,7 @@ def check_remote_allowed(content: Mapping[str, Any], where: str) -> None:
     """Raise ConfigError unless the user has allowed a model's remote code."""
     if not is_allowed(module := remote_module(content)):
         raise ConfigError(
-            f"the model {content.get('model_type')} needs the remote code in its folder, which you have not allowed",
+            f"the model {content.get('model_type')} needs its remote code, which you have not allowed",
             where=where,
             expected="permission to run that code, as trust_remote_code gives it in transformers",
             fix=f"if you trust it: --allow-module {module}; in a recipe, allow_modules: [{module}] in a job; "

@@ -180,7 +180,9 @@ class WholeModel(Transformer):
         self._own_losses: Mapping[str, Tensor] = {}
         device = torch.empty(0).device
         with torch.device("meta"):
-            self._adopt(self._kind.build_whole(config), has_head=layout is not None or not config.tied_embeddings)
+            self._adopt(
+                self._kind.build_whole(config), has_head=layout is not None or not config.tied_embeddings
+            )
         if device.type != "meta":
             fill_buffers(self.to_empty(device=device), device)
             initialise(self, seed=0)

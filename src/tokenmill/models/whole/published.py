@@ -71,7 +71,7 @@ def build_published(
             f"transformers {import_transformers().__version__} builds {kind.model_type} with other tensors "
             f"than {kind.version}, which imported this model",
             where="the checkpoint",
-            fix=f"{install_hint(f'transformers=={kind.version}')}; a folder that you export then loads in both",
+            fix=f"{install_hint(f'transformers=={kind.version}')}; then export it, and use that folder",
         )
     return model.eval()
 
@@ -113,7 +113,9 @@ def _widen_tensors(model: Any) -> None:
         value = place.value
         if value.is_floating_point():
             value.data = value.data.float()
-        if dtype == torch.float32 or (dtype.is_floating_point and any(re.search(e, place.path) for e in strict)):
+        if dtype == torch.float32 or (
+            dtype.is_floating_point and any(re.search(e, place.path) for e in strict)
+        ):
             vars(place.owner)["exact"] = (*getattr(place.owner, "exact", ()), place.attribute)
         # A stored buffer may be a causal mask, which a trial could not replace by random values.
         is_computed = value.is_floating_point() and not isinstance(value, nn.Parameter)
@@ -237,7 +239,11 @@ class TransformersModule(nn.Module):
 
 def find_blocks(model: nn.Module, kind: TransformersModel) -> list[nn.Module]:
     """Return the members of a model's lists of blocks that text reaches."""
-    members = ((f"{path}.{name}", each) for path in kind.blocks for name, each in model.get_submodule(path)._modules.items())
+    members = (
+        (f"{path}.{name}", each)
+        for path in kind.blocks
+        for name, each in model.get_submodule(path)._modules.items()
+    )
     return [each for path, each in members if each is not None and path not in kind.unused]
 
 

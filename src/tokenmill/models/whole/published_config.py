@@ -40,7 +40,9 @@ __all__: list[str] = []
 
 MAX_CODE_BYTES = 2_000_000
 """Remote code of a model, which each of its checkpoints holds."""
-_ANOTHER_MODEL = "take another model; to evaluate this one, serve it with another program and give its endpoint"
+_ANOTHER_MODEL = (
+    "take another model; to evaluate this one, serve it with another program and give its endpoint"
+)
 _TRIAL_LEN = 24
 _UNKNOWN_SEQ_LEN = 2048
 _PADDING_UNIT = 16
@@ -117,7 +119,11 @@ def _describe(text: str, code: str) -> tuple[TransformerConfig, int]:
     model = build_published(kind)
     head = model.get_output_embeddings()
     table = getattr(model.get_input_embeddings(), "weight", None)
-    if not isinstance(head, nn.Linear) or not isinstance(table, nn.Parameter) or len(table) < head.out_features:
+    if (
+        not isinstance(head, nn.Linear)
+        or not isinstance(table, nn.Parameter)
+        or len(table) < head.out_features
+    ):
         raise _unsupported(kind, "has no single table of token embeddings, or no linear output layer")
     is_tied = head.weight is table
     fill_stand_ins(model)
@@ -158,7 +164,9 @@ def _probe_head(kind: TransformersModel, model: Any, ids: Tensor) -> tuple[float
     with head.register_forward_hook(lambda _, inputs, output: probes.expand_as(output).clone()):
         logits = model(input_ids=ids, use_cache=False, return_dict=True).logits
     if logits.shape != (*ids.shape, head.out_features):
-        raise _unsupported(kind, f"gives logits {list(logits.shape)}, not one for each row of its output layer")
+        raise _unsupported(
+            kind, f"gives logits {list(logits.shape)}, not one for each row of its output layer"
+        )
     small, large = logits[0, 0, :2].tolist()
     factor = small / _PROBES[0]
     soft_cap = 0.0 if math.isclose(large, factor * _PROBES[1], rel_tol=1e-3) else large
@@ -173,10 +181,10 @@ def _probe_head(kind: TransformersModel, model: Any, ids: Tensor) -> tuple[float
 
 def _find_lists(module: nn.Module, seen: Observation, path: str = "") -> Iterator[str]:
     """Yield the outermost lists whose members are called, other than lists of embeddings."""
-    if isinstance(module, nn.ModuleList):
-        if any(each in seen.outputs and not isinstance(each, nn.Embedding) for each in module):
-            yield path
-            return
+    members = module if isinstance(module, nn.ModuleList) else ()
+    if any(each in seen.outputs and not isinstance(each, nn.Embedding) for each in members):
+        yield path
+        return
     for name, child in module.named_children():
         yield from _find_lists(child, seen, f"{path}.{name}".lstrip("."))
 
@@ -270,7 +278,7 @@ def _with_attention(config: TransformerConfig, ids: Tensor) -> TransformerConfig
 
 
 def _check_mask(allows: Callable[..., Any], window: int, length: int) -> None:
-    """Refuse a mask that is not causal within its window, also where the trial's text is too short to show."""
+    """Refuse a mask that is not causal within its window, also beyond the length of the trial's text."""
     zero = torch.zeros((), dtype=torch.int64)
     queries = torch.tensor([0, length - 1, *((window + 1, window * 3 // 2, 5 * window) if window else ())])
     distances = torch.tensor([-1, 0, 1, *((window - 1, window) if window else ())])

@@ -36,7 +36,9 @@ def _find(name: str) -> Any:
     return require_internal(f"transformers.{name}", "a model that transformers runs")
 
 
-def read_tensors(config: TransformerConfig, weights: WeightSource, where: str) -> Iterator[tuple[str, Tensor]]:
+def read_tensors(
+    config: TransformerConfig, weights: WeightSource, where: str
+) -> Iterator[tuple[str, Tensor]]:
     """Yield the tensors of a folder under tokenmill's names, in the dtype of its files.
 
     Raises:
@@ -49,14 +51,23 @@ def read_tensors(config: TransformerConfig, weights: WeightSource, where: str) -
     conversions, unknown = _plan_conversions(model, weights, where)
     if unknown:
         shown = ", ".join(unknown[:3])
-        _log.warning("%s: transformers does not use %d tensors, such as %s; they are left out", where, len(unknown), shown)
+        _log.warning(
+            "%s: transformers does not use %d tensors, such as %s; they are left out",
+            where,
+            len(unknown),
+            shown,
+        )
     read_from: dict[str, Callable[[], Mapping[str, Tensor]]] = {}
     for convert in conversions:
         for path, value in convert().items():
             _check_shape(value, wanted[path], f"{where}, {path}")
             name = names[path]
             if name in read_from:
-                _check_tied(value, next(each for at, each in read_from[name]().items() if names[at] == name), f"{where}, {path}")
+                _check_tied(
+                    value,
+                    next(each for at, each in read_from[name]().items() if names[at] == name),
+                    f"{where}, {path}",
+                )
                 continue
             read_from[name] = convert
             if not name.startswith("other."):  # encoders may store infinity as a limit
@@ -138,7 +149,9 @@ class ExportedTensors:
         self._like = self._model.state_dict()
         tied = getattr(self._model, "all_tied_weights_keys", {})
         paths = list_paths(config)
-        self._paths = {name: next((at for at in each if at not in tied), each[0]) for name, each in paths.items()}
+        self._paths = {
+            name: next((at for at in each if at not in tied), each[0]) for name, each in paths.items()
+        }
         units: dict[str, list[str]] = defaultdict(list)
         for name in paths:
             units[".".join(name.split(".")[:2]) if name.startswith("layers.") else ""].append(name)
@@ -176,7 +189,10 @@ class ExportedTensors:
             dtype = dtype_of(name) if like.is_floating_point() else like.dtype
             tensors[self._paths[name]] = self._read(name).to(dtype).reshape(like.shape)
         # Parts of one tensor share its memory, which safetensors refuses.
-        return {name: value.clone(memory_format=torch.contiguous_format) for name, value in self._revert(tensors).items()}
+        return {
+            name: value.clone(memory_format=torch.contiguous_format)
+            for name, value in self._revert(tensors).items()
+        }
 
 
 def describe_export(config: TransformerConfig, dtype: str) -> dict[str, Any]:

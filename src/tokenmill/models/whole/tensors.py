@@ -5,7 +5,7 @@
     other.…                      all the rest, also what several blocks share
 
 Sharding, checkpoints and LoRA replace parameters and layers. They do so in a tree of plain holders, in which
-each tensor stands once. Before a pass, the module is given the present objects, in all places that it has them.
+each tensor stands once. Before a pass, the module gets the present objects, wherever it has them.
 """
 
 import functools
@@ -166,7 +166,9 @@ class Bindings:
         self.linear: dict[str, str] = {}
         self._pairs: list[tuple[dict[str, Any], str, dict[str, Any], str]] = []
         root = root_of(module)
-        constants = {(id(each.owner), each.attribute): each for each in list_places(root) if not each.is_stored}
+        constants = {
+            (id(each.owner), each.attribute): each for each in list_places(root) if not each.is_stored
+        }
         self._constants = [(place, place.value) for place in constants.values()]
         self._made_for: tuple[torch.device, torch.dtype] | None = None
         self._add_linear_layers(holders, root)
@@ -175,7 +177,7 @@ class Bindings:
                 self._add_tensor(holders, name, places)
 
     def _add_linear_layers(self, holders: nn.Module, root: nn.Module) -> None:
-        """Take over the plain linear layers of the blocks, which thereby get LoRA, FP8 and fused gradients."""
+        """Take over the plain linear layers of the blocks, for LoRA, FP8 and fused gradients."""
         counts = Counter(place.owner for places in self.named.values() for place in places)
         for name, (place, *others) in self.named.items():
             layer = place.owner
@@ -188,7 +190,9 @@ class Bindings:
                 continue
             num_rows, num_columns = place.value.shape
             made = ColumnLinear(num_columns, DimSlice(size=num_rows, start=0, end=num_rows), bias=has_bias)
-            vars(made).update(in_features=num_columns, out_features=num_rows, exact=getattr(layer, "exact", ()))
+            vars(made).update(
+                in_features=num_columns, out_features=num_rows, exact=getattr(layer, "exact", ())
+            )
             parent, leaf = _holder_of(holders, own)
             parent.add_module(leaf, made)
             self.linear[own] = place.path.removesuffix(".weight")

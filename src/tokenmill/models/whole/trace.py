@@ -6,12 +6,13 @@ that branches on values runs with stand-in weights at shorter lengths instead.
 
 import contextlib
 import functools
+import itertools
 import logging
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, fields
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -66,7 +67,9 @@ def list_shapes(config: TransformerConfig) -> Shapes:
     def list_shards(module: nn.Module, prefix: str) -> Iterator[ParameterShard]:
         for name, value in module.named_parameters():
             is_exact = prefix + name in exact
-            yield ParameterShard(name=name, shape=tuple(value.shape), is_exact=is_exact, is_tied=name in model.tied)
+            yield ParameterShard(
+                name=name, shape=tuple(value.shape), is_exact=is_exact, is_tied=name in model.tied
+            )
 
     return Shapes(
         blocks=tuple(tuple(list_shards(block, f"layers.{key}.")) for key, block in model.layers.items()),
@@ -78,7 +81,10 @@ def list_shapes(config: TransformerConfig) -> Shapes:
 @functools.lru_cache(maxsize=16)
 def list_block_kinds(config: TransformerConfig) -> tuple[int, ...]:
     """Return for each block the first one with the same parameters and the same costs."""
-    keys = [(shards, measure(config, layer, 1, _STRIDE, 2)) for layer, shards in enumerate(list_shapes(config).blocks)]
+    keys = [
+        (shards, measure(config, layer, 1, _STRIDE, 2))
+        for layer, shards in enumerate(list_shapes(config).blocks)
+    ]
     return tuple(map(keys.index, keys))
 
 
@@ -129,20 +135,37 @@ class _Costs:
     largest: int = 0
     inputs: int = 0
 
+    def add(self, other: "_Costs") -> None:
+        for name, value in vars(other).items():
+            own = getattr(self, name)
+            setattr(self, name, max(own, value) if name == "largest" else own + value)
+
+
+class _Way(NamedTuple):
+    """A way to trace."""
+
+    stride: int
+    has_values: bool = True
+    skips_repeats: bool = False
+    """Of blocks that are alike, run two. That fails if a later block needs what the others leave."""
+
 
 @functools.lru_cache(maxsize=16)
 @torch.inference_mode(mode=False)  # a caller may be in it, and measuring needs autograd
 def _trace_lengths(config: TransformerConfig, value_bytes: int) -> tuple[int, list[Mapping[int, _Costs]]]:
     """Return a stride, and the costs of the blocks at one, two and three times that length."""
+    # A model with a table of positions may have room only for shorter lengths.
     limit = (config.learned_positions or 3 * _STRIDE) // 3
-    fake_mode = require_internal("torch._subclasses.FakeTensorMode", "plans of whole models")
-    with torch.device("cpu"), warnings.catch_warnings(action="ignore"):
-        for dtype in dict.fromkeys([_DTYPES[value_bytes], torch.float32]):  # the trial warns if one fails
-            # A model with a table of positions may have room only for the shorter lengths.
-            for stride, mode in ((_STRIDE, fake_mode), (_CPU_STRIDE, None), (_CPU_STRIDE // 8, None)):
-                with contextlib.suppress(TokenmillError), _without_logs():
-                    return min(stride, limit), _trace_thrice(config, dtype, min(stride, limit), mode)
-        return 1, _trace_thrice(config, torch.float32, 1, None)
+    ways = [_Way(_STRIDE, has_values=False), _Way(_CPU_STRIDE), _Way(_CPU_STRIDE // 8)]
+    if config.transformers is not None:
+        ways = [each for way in ways for each in (way._replace(skips_repeats=True), way)]
+    dtypes = dict.fromkeys([_DTYPES[value_bytes], torch.float32])  # the trial warns if bfloat16 fails
+    with torch.device("cpu"), warnings.catch_warnings(action="ignore"), _without_logs():
+        for dtype, way in itertools.product(dtypes, ways):
+            shortened = way._replace(stride=min(way.stride, limit))
+            with contextlib.suppress(TokenmillError):
+                return shortened.stride, _trace_thrice(config, dtype, shortened)
+        return 1, _trace_thrice(config, torch.float32, _Way(1))
 
 
 @contextlib.contextmanager
@@ -156,16 +179,15 @@ def _without_logs() -> Iterator[None]:
         logging.disable(before)
 
 
-def _trace_thrice(
-    config: TransformerConfig, dtype: torch.dtype, stride: int, fake_mode: Any
-) -> list[Mapping[int, _Costs]]:
-    trial = Trial(config, stride, dtype)
+def _trace_thrice(config: TransformerConfig, dtype: torch.dtype, way: _Way) -> list[Mapping[int, _Costs]]:
+    fake_mode = require_internal("torch._subclasses.FakeTensorMode", "plans of whole models")
+    trial = Trial(config, way.stride, dtype)
     trial.module.train()
-    traces: list[Mapping[int, _Costs]] = []
-    for length in (stride, 2 * stride, 3 * stride):
-        ids = trial.draw_ids(1).repeat(1, 3 * stride)[:, :length]
-        with fake_mode(allow_non_fake_inputs=True) if fake_mode else contextlib.nullcontext():
-            traces.append(_Tracer(trial).run(ids))
+    traces = []
+    for length in (way.stride, 2 * way.stride, 3 * way.stride):
+        ids = trial.draw_ids(1).repeat(1, 3 * way.stride)[:, :length]
+        with contextlib.nullcontext() if way.has_values else fake_mode(allow_non_fake_inputs=True):
+            traces.append(_Tracer(trial, skips_repeats=way.skips_repeats).run(ids))
     return traces
 
 
@@ -176,7 +198,9 @@ class _FusedAttention(torch.autograd.Function):
     def forward(ctx: Any, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> Tensor:
         batch, num_heads, length, _ = query.shape
         mixed = query.new_zeros(batch, length, num_heads, value.shape[-1]).transpose(1, 2)
-        ctx.save_for_backward(query, key, value, mixed, query.new_zeros(query.shape[:3], dtype=torch.float32), mask)
+        ctx.save_for_backward(
+            query, key, value, mixed, query.new_zeros(query.shape[:3], dtype=torch.float32), mask
+        )
         return mixed
 
 
@@ -194,38 +218,45 @@ class _WithFusedAttention(TorchFunctionMode):
 class _Tracer:
     """Adds up the costs of one forward pass, by the block that is running."""
 
-    def __init__(self, trial: Trial) -> None:
+    def __init__(self, trial: Trial, *, skips_repeats: bool) -> None:
         self._trial = trial
+        self._skips_repeats = skips_repeats
         self._costs: dict[int, _Costs] = defaultdict(_Costs)
-        self._running = [OUTSIDE_BLOCKS]
+        self._now = self._costs[OUTSIDE_BLOCKS]
+        self._traced: dict[object, list[tuple[_Costs, Any]]] = defaultdict(list)
         # Storages are compared as objects, since they may have no addresses.
         tensors = (*trial.module.parameters(), *trial.module.buffers())
-        self._weights = {value.untyped_storage() for value in tensors}
-        self._counted = set(self._weights)
-
-    @property
-    def _now(self) -> _Costs:
-        return self._costs[self._running[-1]]
+        self._counted = {value.untyped_storage() for value in tensors}
 
     def run(self, ids: Tensor) -> Mapping[int, _Costs]:
         blocks = blocks_of(self._trial.module)
         with contextlib.ExitStack() as stack:
             for block in set(blocks):
-                enter = functools.partial(self._enter, blocks.index(block))
-                stack.enter_context(block.register_forward_pre_hook(enter, with_kwargs=True))
-                stack.enter_context(block.register_forward_hook(self._leave))
+                vars(block)["forward"] = functools.partial(
+                    self._run_block, blocks.index(block), block, block.forward
+                )
+                stack.callback(vars(block).pop, "forward")
             stack.enter_context(torch.autograd.graph.saved_tensors_hooks(self._keep, lambda nothing: nothing))
             with torch.enable_grad(), _WithFusedAttention(self._attend), StandIns(self._watch):
                 self._trial.call(ids, attend=PassAttention((self._attend, self._attend)))
         return self._costs
 
-    def _enter(self, layer: int, block: nn.Module, args: Any, kwargs: Any) -> None:
-        self._running.append(layer)
-        values = (each for each in (*args, *kwargs.values()) if isinstance(each, Tensor) and each.requires_grad)
-        self._now.inputs += max((each.nbytes for each in values), default=0)
-
-    def _leave(self, *_: Any) -> None:
-        self._running.pop()
+    def _run_block(self, layer: int, block: nn.Module, forward: Any, /, *args: Any, **kwargs: Any) -> Any:
+        inputs = [each for each in (*args, *kwargs.values()) if isinstance(each, Tensor)]
+        shapes = [(name, value.shape) for name, value in block.named_parameters()]
+        alike = self._traced[type(block), *shapes, *(each.shape for each in inputs)]
+        outer = self._now
+        self._now = _Costs(inputs=max((each.nbytes for each in inputs if each.requires_grad), default=0))
+        if self._skips_repeats and len(alike) > 1:  # the first one also saves what all share, such as RoPE
+            costs, earlier = alike[1]
+            result = earlier.clone() if isinstance(earlier, Tensor) else earlier
+        else:
+            result = forward(*args, **kwargs)
+            costs = self._now
+            alike.append((costs, result))
+        self._costs[layer].add(costs)
+        self._now = outer
+        return result
 
     def _keep(self, value: Tensor) -> None:
         storage = value.untyped_storage()
@@ -245,7 +276,9 @@ class _Tracer:
             self._now.weight_flops += flops if name != "bmm" or not all(factors[1].stride()[-2:]) else 0
             self._now.products += result.nbytes
 
-    def _attend(self, query: Tensor, key: Tensor, value: Tensor, attn_mask: Any = None, *_: Any, **__: Any) -> Tensor:
+    def _attend(
+        self, query: Tensor, key: Tensor, value: Tensor, attn_mask: Any = None, *_: Any, **__: Any
+    ) -> Tensor:
         mask = None if attn_mask is None else attn_mask.to(query.dtype)
         mixed: Tensor = _FusedAttention.apply(query, key, value, mask)  # type: ignore[no-untyped-call]  # torch's
         self._now.flops += 2 * (query.numel() + mixed.numel()) * key.shape[-2]
@@ -270,7 +303,7 @@ def list_cached_heads(config: TransformerConfig) -> tuple[tuple[int, int], ...]:
 @functools.lru_cache(maxsize=16)
 @torch.inference_mode(mode=False)
 def count_state(config: TransformerConfig) -> tuple[int, int]:
-    """Return the values of the state that a model keeps for any sequence, and those for each of its tokens."""
+    """Count the values that a model keeps for any sequence, and those for each of its tokens."""
     with torch.device("cpu"), torch.no_grad():
         trial = Trial(config, 0)
         if config.recurrent is None or "state" not in arguments_of(type(trial.module)):

@@ -65,7 +65,9 @@ class Trial:
         assert config.whole is not None
         self._config = config
         self._kind = config.whole
-        self._length = min(max(length, _MIN_TRIAL_LEN), config.learned_positions or MAX_TRIAL_LEN, MAX_TRIAL_LEN)
+        self._length = min(
+            max(length, _MIN_TRIAL_LEN), config.learned_positions or MAX_TRIAL_LEN, MAX_TRIAL_LEN
+        )
         self.module = self._kind.build_whole(config).eval()
         fill_stand_ins(root_of(self.module), dtype)
 
@@ -79,7 +81,9 @@ class Trial:
         try:
             return call_module(self._kind, self.module, ids, "a trial on the CPU", **options)
         except TokenmillError as error:
-            raise ConfigError(error.what, where=error.where, expected=error.expected, got=error.got, fix=error.fix) from error
+            raise ConfigError(
+                error.what, where=error.where, expected=error.expected, got=error.got, fix=error.fix
+            ) from error
 
     def run(self, ids: Tensor, **options: Any) -> Tensor:
         """Return the hidden states of some texts."""
@@ -103,8 +107,14 @@ class Trial:
         before = self._copy_small_tensors()
         first = self.run(ids)
         if not first.isfinite().all():
-            raise self.refuse("gives values that are not finite", "look for a division by zero, or a logarithm")
-        changed = [name for name, value in self._copy_small_tensors().items() if not value.equal(before.get(name, value))]
+            raise self.refuse(
+                "gives values that are not finite", "look for a division by zero, or a logarithm"
+            )
+        changed = [
+            name
+            for name, value in self._copy_small_tensors().items()
+            if not value.equal(before.get(name, value))
+        ]
         if changed:
             fix = "let forward change no parameter and no buffer: ranks and recomputations would disagree"
             raise self.refuse("changes its own tensors in forward", fix, changed[0])
@@ -120,7 +130,11 @@ class Trial:
 
     def _copy_small_tensors(self) -> dict[str, Tensor]:
         tensors = root_of(self.module).state_dict() | dict(root_of(self.module).named_buffers())
-        return {name: value.nan_to_num() for name, value in tensors.items() if any(value.stride()) or not value.dim()}
+        return {
+            name: value.nan_to_num()
+            for name, value in tensors.items()
+            if any(value.stride()) or not value.dim()
+        }
 
     def _ignores_later_tokens(self, seed: int) -> bool:
         # Odd places, so that a leak within chunks of any even size shows.
@@ -145,9 +159,9 @@ class Trial:
         return all(are_close(own.detach(), whole[1:].detach()) for whole, own in pairs)
 
     def check_packing(self) -> None:
-        """Check that tokens meet only in ``attend``, and that the model takes their places from ``positions``."""
+        """Check that tokens meet only in ``attend``, and that their places come from ``positions``."""
         if not self._holds(self._packs):
-            fix = "let tokens meet only in attend, and take their places from positions; or remove the argument attend"
+            fix = "let tokens meet only in attend, with their places from positions; or remove attend"
             raise self.refuse("takes attend, but gives other results when texts are packed into a row", fix)
 
     def _packs(self, seed: int) -> bool:
@@ -158,7 +172,9 @@ class Trial:
         mask = (places[:, None] % 2 == places % 2) & (distances >= 0)
         windowed = mask & (distances < (self._config.sliding_window or self._length))
         full, local = (functools.partial(attention, mask=each) for each in (mask, windowed))
-        found = self.run(ids.t().reshape(1, -1), positions=places[None] // 2, attend=PassAttention((full, local)))
+        found = self.run(
+            ids.t().reshape(1, -1), positions=places[None] // 2, attend=PassAttention((full, local))
+        )
         return are_close(found.view(-1, 2, found.shape[-1]).transpose(0, 1), self.run(ids))
 
     @torch.no_grad()
@@ -170,7 +186,10 @@ class Trial:
 
     def _continues(self, seed: int) -> bool:
         ids = self.draw_ids(1, seed)
-        for ends in ((1, 2, 3), (self._length - 6, self._length - 3, *range(self._length - 2, self._length + 1))):
+        for ends in (
+            (1, 2, 3),
+            (self._length - 6, self._length - 3, *range(self._length - 2, self._length + 1)),
+        ):
             state: dict[str, Any] = {}
             pieces = [
                 self.run(ids[:, start:end], positions=torch.arange(start, end)[None], state=state)
@@ -202,7 +221,10 @@ class Trial:
             if not name.startswith("layers.") or not place.value.requires_grad:
                 continue
             block = blocks[int(name.split(".")[1])]
-            outermost = (next((each for each in stack if each in blocks), None) for stack in seen.readers.get(place.value, ()))
+            outermost = (
+                next((each for each in stack if each in blocks), None)
+                for stack in seen.readers.get(place.value, ())
+            )
             if any(each is not block for each in outermost):
                 fix = "move that computation into the block's forward, or the parameter out of self.layers"
                 raise self.refuse("reads a block's parameter outside the call of that block", fix, place.path)
@@ -220,7 +242,9 @@ def _try_cached(config: TransformerConfig, length: int) -> tuple[str, ...]:
     parts: Any = trial.module
     if (parts.head.weight is parts.embed.weight) != config.tied_embeddings:
         fix = "write `if config.tied_embeddings: self.head.weight = self.embed.weight` in its constructor"
-        raise trial.refuse("ties its head in another way than the config", fix, f"tied_embeddings: {config.tied_embeddings}")
+        raise trial.refuse(
+            "ties its head in another way than the config", fix, f"tied_embeddings: {config.tied_embeddings}"
+        )
     arguments = arguments_of(type(trial.module))
     for is_training in (True, False):
         trial.module.train(is_training)
@@ -243,7 +267,9 @@ def _recomputes_alike(config: TransformerConfig, trial: Trial) -> bool:
     fill_buffers(model, torch.device("cpu"))
     stored = model.state_dict()
     named = name_tensors(trial.module)
-    model.load_state_dict({name: named[name][0].value.detach().view(stored[name].shape) for name in stored}, assign=True)
+    model.load_state_dict(
+        {name: named[name][0].value.detach().view(stored[name].shape) for name in stored}, assign=True
+    )
     gradients = []
     for through in (None, functools.partial(checkpoint, use_reentrant=False)):
         with torch.enable_grad():
@@ -253,7 +279,9 @@ def _recomputes_alike(config: TransformerConfig, trial: Trial) -> bool:
             found = torch.autograd.grad(loss, list(model.parameters()), allow_unused=True)
         except RuntimeError as error:
             if through is None:
-                raise trial.refuse("fails in its backward pass", "look for an in-place operation", str(error)) from error
+                raise trial.refuse(
+                    "fails in its backward pass", "look for an in-place operation", str(error)
+                ) from error
             return False
         gradients.append(torch.cat([each.flatten() for each in found if each is not None]))
     return are_close(*gradients)
@@ -263,9 +291,13 @@ def _warn_of_unused(trial: Trial) -> Iterator[str]:
     _, nodes = trial.observe()
     reached = {node.variable for node in nodes if hasattr(node, "variable")}
     head = set(trial.module.get_submodule("head").parameters())
-    names = [name for name, value in trial.module.named_parameters() if value.requires_grad and value not in reached | head]
+    names = [
+        name
+        for name, value in trial.module.named_parameters()
+        if value.requires_grad and value not in reached | head
+    ]
     if names:
-        yield f"{len(names)} parameters of the model got no gradient in a trial, such as {', '.join(names[:3])}"
+        yield f"{len(names)} parameters got no gradient in a trial, such as {', '.join(names[:3])}"
 
 
 def _warn_of_bfloat16(config: TransformerConfig) -> Iterator[str]:
@@ -280,9 +312,9 @@ def _warn_of_bfloat16(config: TransformerConfig) -> Iterator[str]:
 @functools.lru_cache(maxsize=16)
 @torch.inference_mode(mode=False)
 def find_adaptable(config: TransformerConfig) -> frozenset[str]:
-    """Return the weights, as ``name_pattern`` gives them, of the linear layers on which an adapter would learn.
+    """Return the ``name_pattern`` of the weight of each linear layer on which an adapter would learn.
 
-    That is not so if the model reads a layer's weight without calling the layer, or if no gradient reaches it.
+    That is not so if the model reads a layer's weight without calling it, or if no gradient reaches it.
     Routers are left out, and so is the projection after a state space layer, which PEFT refuses.
     """
     with torch.device("cpu"):

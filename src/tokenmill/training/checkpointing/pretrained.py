@@ -93,7 +93,7 @@ class ModelImportConfig:
     shard_bytes: int = 2_000_000_000
     """Bytes of weights per checkpoint file; this much is held in memory."""
     implementation: Literal["auto", "tokenmill", "transformers"] = added("auto")
-    """The code that runs the model. auto: tokenmill's own for its families, and transformers for any other."""
+    """The code that runs the model. auto: tokenmill's own for its families, else transformers."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -182,7 +182,12 @@ def _imported(
     state = State(step=0, consumed_tokens=0, model=asdict(model.config), extra=extra)
     exact, dtype = exact_names_of(model.config), getattr(torch, dtype_name)
     weights = (
-        (f"model.{name}", value.to(torch.float32 if name in exact else dtype) if value.is_floating_point() else value.long())
+        (
+            f"model.{name}",
+            value.to(torch.float32 if name in exact else dtype)
+            if value.is_floating_point()
+            else value.long(),
+        )
         for name, value in model.tensors()
     )
     return weights, state
@@ -377,7 +382,9 @@ def _with_rounding(done: ExportedModel, opened: Checkpoint, folder: str, option:
         return done
     is_gguf = CONFIG_NAME not in done.names
     implementation = "transformers" if opened.state.model.get("transformers") else "auto"
-    written: _Model = GgufModel(storage.join(folder, done.names[0])) if is_gguf else HfModel(folder, implementation)
+    written: _Model = (
+        GgufModel(storage.join(folder, done.names[0])) if is_gguf else HfModel(folder, implementation)
+    )
     read = fold_mup_factors(
         TransformerConfig(**opened.state.model), lambda name: opened.read(f"model.{name}")
     )

@@ -206,7 +206,9 @@ def unit_bytes(
         for pieces, _ in _blocks(config, chunk, mesh)
     )
     if config.is_whole:  # all that is outside its blocks stays gathered, and waits with its gradients
-        ends = sum(each.size for each in end_pieces(config, tp=1, has_embedding=True, has_head=chunk.has_head))
+        ends = sum(
+            each.size for each in end_pieces(config, tp=1, has_embedding=True, has_head=chunk.has_head)
+        )
         waiting = gathered * ends + found * (ends - embedding - head) + sent * head
         return UnitBytes(
             forward=gathered * (ends + 2 * block),
@@ -236,9 +238,7 @@ def _blocks(
 
 
 @functools.lru_cache(maxsize=4096)
-def _block_pieces(
-    config: TransformerConfig, mesh: Mesh, kind: tuple[int, ...]
-) -> tuple[ParameterShard, ...]:
+def _block_pieces(config: TransformerConfig, mesh: Mesh, kind: tuple[int, ...]) -> tuple[ParameterShard, ...]:
     """Return the parameters of a block of one ``block_kind``; all such blocks are identical."""
     first = next(layer for layer in range(config.num_layers) if config.block_kind(layer) == kind)
     return tuple(block_pieces(config, first, tp=mesh.tp, ep=mesh.ep))

@@ -136,7 +136,13 @@ def _work(layout: TrainingLayout, layer: int) -> tuple[float, float, float]:
 def _last_matmul_flops(layout: TrainingLayout, layer: int) -> float:
     """Return the FLOPs of a dense MLP's last matmul if nothing saves its result, so it is not recomputed."""
     model = layout.model.of_layer(layer)
-    if layout.is_budgeted or model.norms != "before" or model.has_experts(layer) or model.feed_forward or model.is_whole:
+    if (
+        layout.is_budgeted
+        or model.norms != "before"
+        or model.has_experts(layer)
+        or model.feed_forward
+        or model.is_whole
+    ):
         return 0.0
     return 2.0 * layout.load.tokens * model.hidden_size * model.intermediate_size / layout.mesh.tp
 

@@ -28,7 +28,10 @@ class Block(nn.Module):
 
     def forward(self, x: Tensor, attend: Attend, more_values: Tensor | float = 0.0) -> Tensor:
         query, key, value = self.qkv(norm(x)).chunk(3, dim=-1)
-        heads = [each.unflatten(-1, (self.num_heads, -1)).transpose(1, 2) for each in (query, key, value + more_values)]
+        heads = [
+            each.unflatten(-1, (self.num_heads, -1)).transpose(1, 2)
+            for each in (query, key, value + more_values)
+        ]
         mixed = self.output(attend(*heads).transpose(1, 2).flatten(2))
         return mixed + self.down(functional.gelu(self.up(norm(x + mixed))))
 

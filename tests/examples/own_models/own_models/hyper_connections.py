@@ -1,9 +1,9 @@
-"""Dynamic hyper-connections (arXiv:2409.19606): several residual streams, which each block reads and mixes."""
+"""Dynamic hyper-connections (arXiv:2409.19606): several residual streams, which each block mixes."""
 
 import torch
+from own_models.blocks import Attend, Block, Decoder, norm
 from torch import Tensor, nn
 
-from own_models.blocks import Attend, Block, Decoder, norm
 from tokenmill.models.transformer_config import TransformerConfig
 
 NUM_STREAMS = 4
@@ -15,9 +15,11 @@ class HyperBlock(nn.Module):
     def __init__(self, config: TransformerConfig) -> None:
         super().__init__()
         self.block = Block(config)
-        # For each stream: its share in the block's input, its factor of the output, and its way to all streams.
+        # For each stream: its share in the input, its factor of the output, and its way to all streams.
         shares = torch.rand(NUM_STREAMS, 1).softmax(0)
-        self.static = nn.Parameter(torch.cat([shares, torch.ones_like(shares), torch.eye(NUM_STREAMS)], dim=1))
+        self.static = nn.Parameter(
+            torch.cat([shares, torch.ones_like(shares), torch.eye(NUM_STREAMS)], dim=1)
+        )
         self.dynamic = nn.Parameter(torch.zeros(config.hidden_size, NUM_STREAMS + 2))
 
     def forward(self, streams: Tensor, attend: Attend) -> Tensor:

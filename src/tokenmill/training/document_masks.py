@@ -1,0 +1,32 @@
+"""Attention that stays within the documents of a batch, on one context parallel rank."""
+
+import functools
+
+import torch
+from torch import Tensor
+
+from tokenmill.kernels.attention import ScoreOptions, attention
+from tokenmill.kernels.attention_masks import PackedSequences, packed_sequences
+from tokenmill.models.attention import Attend
+from tokenmill.training.loader import document_lengths
+
+__all__: list[str] = []
+
+
+def attend_within_documents(documents: Tensor, window: int, device: torch.device) -> tuple[Attend, Attend]:
+    """Attention within documents, without and with a sliding window."""
+    lengths = document_lengths(documents)
+    whole = packed_sequences(lengths, device=device)
+    windowed = packed_sequences(lengths, window=window, device=device) if window else whole
+    return functools.partial(_attend_packed, mask=whole), functools.partial(_attend_packed, mask=windowed)
+
+
+def _attend_packed(
+    query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None, *, mask: PackedSequences
+) -> Tensor:
+    """Attention over [B, N, S, D], whose rows the mask takes end to end."""
+    query_row, key_row, value_row = (
+        each.transpose(1, 2).flatten(0, 1)[None].transpose(1, 2) for each in (query, key, value)
+    )
+    mixed_tnd = attention(query_row, key_row, value_row, mask, options).transpose(1, 2).squeeze(0)
+    return torch.unflatten(mixed_tnd, 0, (len(query), -1)).transpose(1, 2)

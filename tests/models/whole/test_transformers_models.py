@@ -1,0 +1,341 @@
+"""Models that transformers runs, against transformers itself. tools/compare/any_model has every type."""
+
+import json
+import shutil
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import safetensors.torch
+import torch
+import transformers
+from compare.any_model_configs import build_small_model
+from lib import alignment_jobs as jobs
+from lib.runs import job_spec, write_yaml
+from training_programs import one_world, write_tokens
+
+import tokenmill
+from tokenmill import allowed_code, checkpoint
+from tokenmill.alignment.configs import LoraConfig, ModelOptions
+from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.lora import adaptable_layers
+from tokenmill.alignment.model import ExampleModel
+from tokenmill.alignment.reinforcement.sampling import build_policy_engine
+from tokenmill.alignment.weights import Role
+from tokenmill.errors import ConfigError, FormatError
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import Engine
+from tokenmill.inference.generation.decoding import Prompt
+from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.requests import ScoreRequest
+from tokenmill.models.continued import changed_model
+from tokenmill.models.huggingface.convert import HfModel, hf_files
+from tokenmill.models.huggingface.router_losses import describe_unbalanced
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.whole import published_files
+from tokenmill.models.whole.published_config import describe_model
+from tokenmill.models.whole.trace import list_block_kinds
+from tokenmill.tokens.shards import TokenShard
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore::UserWarning", "ignore::DeprecationWarning", "ignore::FutureWarning"
+)
+VOCAB_SIZE = 320
+IDS = torch.randint(3, 300, (2, 30), generator=torch.Generator().manual_seed(0))
+IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"
+PACKS = {
+    "phi": True,  # its head has a bias
+    "cohere2": True,  # a sliding window, and scaled logits
+    "lfm2": False,  # convolutions
+    "kimi_k25": True,  # latent attention, stacked experts and an encoder
+    "llama4": False,  # its attention is chunked, which no window expresses
+    "glm_moe_dsa": False,  # its attention is sparse
+    "zamba2": False,  # shared blocks
+}
+
+
+@pytest.fixture(scope="module")
+def publish(tmp_path_factory):
+    """Returns the folder and the model of a type."""
+    made = {}
+
+    def get(name):
+        if name not in made:
+            made[name] = tmp_path_factory.mktemp(name), build_small_model(name, VOCAB_SIZE, 0)
+            made[name][1].save_pretrained(made[name][0])
+        return made[name]
+
+    return get
+
+
+def load(folder):
+    published = HfModel(str(folder), "transformers")
+    return Transformer.from_tensors(published.config, dict(published.tensors())).eval()
+
+
+def export(model, folder, **options):
+    folder.mkdir()
+    for name, data in hf_files(
+        model.config, model.state_dict().get, seq_len=64, dtype=torch.float32, **options
+    ):
+        (folder / name).write_bytes(data)
+    return folder
+
+
+def read_all(folder):
+    return {
+        name: value
+        for path in folder.glob("*.safetensors")
+        for name, value in safetensors.torch.load_file(path).items()
+    }
+
+
+@torch.no_grad()
+def scores_of(model, ids):
+    return model(input_ids=torch.tensor([ids]), use_cache=False).logits[0].log_softmax(-1)
+
+
+@pytest.mark.slow_except("phi", "cohere2", "lfm2", "kimi_k25")
+@pytest.mark.parametrize("name", PACKS)
+def test_losses_gradients_and_decoding_are_those_of_transformers(name, publish):
+    folder, theirs = publish(name)
+    ours = load(folder)
+    assert ours.config.transformers.attention == PACKS[name]
+    loss = ours.loss(ours(IDS[:, :-1]), IDS[:, 1:])
+    logits = theirs(input_ids=IDS[:, :-1], use_cache=False).logits
+    expected = torch.nn.functional.cross_entropy(logits.mT, IDS[:, 1:], reduction="sum")
+    assert loss.item() == pytest.approx(expected.item(), rel=1e-6)
+    [gradient] = torch.autograd.grad(loss, ours.embed.weight)
+    torch.testing.assert_close(
+        gradient, torch.autograd.grad(expected, theirs.get_input_embeddings().weight)[0], atol=1e-4, rtol=1e-3
+    )
+    engine = Engine(ours, EngineConfig(device="cpu", seq_len=64, batch_tokens=16))
+    prompts = [Prompt(name=str(size), ids=tuple(IDS[0, :size].tolist())) for size in (1, 25)]
+    sampled = engine.generate(
+        prompts, max_new_tokens=4, sampling=SamplingConfig(temperature=0), num_samples=2
+    )
+    for prompt, (text, forked) in zip(prompts, sampled, strict=True):
+        scores = scores_of(theirs, [*prompt.ids, *text.ids[:-1]])[len(prompt.ids) - 1 :]
+        assert text.ids == forked.ids == tuple(scores.argmax(-1).tolist())
+        [[score]] = engine.loglikelihood([ScoreRequest(context=prompt.ids, continuations=(text.ids,))])
+        assert score.logprob == pytest.approx(scores.amax(-1).sum().item(), abs=1e-4)
+
+
+def test_an_export_has_the_published_tensors_with_the_encoder(publish, tmp_path, monkeypatch):
+    folder, theirs = publish("kimi_k25")
+    ours = load(folder)
+    assert not any("vision" in name for name, _ in ours.named_parameters())
+    monkeypatch.setattr(published_files, "_MIN_ALONE_VALUES", 4000)
+    exported = export(ours, tmp_path / "export", file_bytes=100_000)
+    assert len(list(exported.glob("*.safetensors"))) > 1
+    torch.testing.assert_close(read_all(exported), read_all(folder), rtol=0, atol=0)
+    assert json.loads((exported / "config.json").read_text())["architectures"] == [type(theirs).__name__]
+
+
+def test_new_tokens_reach_the_config_of_an_export(publish, tmp_path):
+    config = replace(load(publish("phi")[0]).config, vocab_size=VOCAB_SIZE + 3)
+    again = transformers.AutoModelForCausalLM.from_pretrained(export(Transformer(config), tmp_path / "grown"))
+    assert again.lm_head.bias.shape == (VOCAB_SIZE + 3,)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (lambda tensors: tensors.pop("lm_head.bias"), r"lacks tensors(.|\n)*lm_head.bias"),
+        (lambda tensors: tensors.update({"lm_head.bias": torch.zeros(3)}), "shape does not match"),
+    ],
+)
+def test_damaged_weights_are_refused(change, message, publish, tmp_path):
+    shutil.copytree(publish("phi")[0], tmp_path / "model")
+    tensors = read_all(tmp_path / "model")
+    change(tensors)
+    safetensors.torch.save_file(tensors, tmp_path / "model/model.safetensors")
+    with pytest.raises(FormatError, match=message):
+        load(tmp_path / "model")
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        ({"model_type": "bert", "num_hidden_layers": 2}, "reads later tokens"),
+        ({"model_type": "t5"}, "not a causal language model"),
+        (
+            {"model_type": "phi", "architectures": ["PhiForSequenceClassification"]},
+            "not a causal language model",
+        ),
+        ({"model_type": "phi", "hidden_size": "wide"}, "transformers cannot run phi"),
+        ({"model_type": "phi99"}, r"unknown family(.|\n)*upgrade transformers"),
+    ],
+)
+def test_what_cannot_run_is_refused_with_the_reason(content, message):
+    with pytest.raises(FormatError, match=message):
+        describe_model(content, "config.json")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "packs", "window"),
+    [
+        ("cohere2", True, 4096),
+        ("granitemoeshared", True, 0),
+        ("nemotron_h", False, 0),
+        ("llama4_text", False, 0),
+    ],
+)
+def test_a_model_of_full_size_is_tried_without_its_weights(name, packs, window):
+    theirs = transformers.AutoConfig.for_model(name)
+    config, _ = describe_model(json.loads(theirs.to_json_string(use_diff=False)), "config.json")
+    assert (config.transformers.attention, config.sliding_window) == (packs, window)
+    assert packs or config.transformers.cache
+    with torch.device("meta"):
+        assert config.num_parameters == transformers.AutoModelForCausalLM.from_config(theirs).num_parameters()
+    assert len(list_block_kinds(config)) == config.num_layers
+
+
+def test_lora_leaves_out_layers_that_would_not_learn(publish):
+    """Jamba's Mamba layers read the weight of dt_proj themselves."""
+    names = {name.rpartition(".")[2] for name in adaptable_layers(load(publish("jamba")[0]))}
+    assert {"q_proj", "in_proj", "x_proj", "up_proj"} <= names
+    assert not names & {"dt_proj", "out_proj", "router"}
+
+
+def test_a_training_cannot_change_the_options_and_names_the_balance_loss(publish):
+    config = load(publish("jamba")[0]).config
+    assert "router_aux_loss_coef 0.001 is not applied" in describe_unbalanced(config)[0]
+    with pytest.raises(ConfigError, match="cannot be changed by a training"):
+        changed_model(config, {"model_changes": {"num_heads": 8}})
+
+
+def test_a_checkpoint_with_the_names_of_another_release_is_refused(publish):
+    config = load(publish("phi")[0]).config
+    older = replace(config.transformers, names="00000000", version="5.1.0")
+    with pytest.raises(FormatError, match=r"transformers==5\.1\.0"):
+        Transformer(replace(config, transformers=older))
+
+
+@pytest.mark.parametrize(
+    ("job", "config", "message"),
+    [
+        ("sft", {"parallel": {"tp": 2}}, "does not support tensor parallelism"),
+        ("sft", {"parallel": {"pp": 2}}, "does not support pipeline parallelism"),
+        ("export", {"format": "gguf"}, "cannot be written as GGUF"),
+        ("export", {"dtype": "nf4"}, "cannot be packed"),
+    ],
+)
+def test_the_plan_refuses_what_the_model_cannot_do(job, config, message, publish, tmp_path):
+    folder = tmp_path / "model"
+    shutil.copytree(publish("lfm2")[0], folder)
+    shutil.copy(jobs.write_model(tmp_path)["tokenizer"][0].url, folder / "tokenizer.json")
+    rows = jobs.write_rows(tmp_path / "rows.jsonl", jobs.ROWS)[0].url
+    inputs = {"inputs.model": str(folder)} | (
+        {"inputs.conversations": rows, "jobs.sft.resources.tasks": 2} if job == "sft" else {}
+    )
+    overrides = inputs | {f"jobs.{job}.config.{key}": value for key, value in config.items()}
+    with pytest.raises(tokenmill.TokenmillError, match=message):
+        tokenmill.run(job, str(tmp_path / "run"), overrides, executor="processes", quiet=True)
+    assert not list(tmp_path.glob("run/jobs/*/logs/*"))
+
+
+_REMOTE_CODE = """
+from transformers import PhiConfig, PhiForCausalLM
+from pathlib import Path
+Path({mark!r}).touch()
+class MineConfig(PhiConfig):
+    model_type = "mine"
+class MineForCausalLM(PhiForCausalLM):
+    config_class = MineConfig
+"""
+
+
+def test_remote_code_runs_only_with_permission_and_goes_into_the_export(publish, tmp_path, monkeypatch):
+    source, theirs = publish("phi")
+    folder = Path(shutil.copytree(source, tmp_path / "model"))
+    (folder / "mine.py").write_text(_REMOTE_CODE.format(mark=str(tmp_path / "ran")))
+    classes = {"AutoConfig": "mine.MineConfig", "AutoModelForCausalLM": "mine.MineForCausalLM"}
+    content = json.loads((folder / "config.json").read_text()) | {"model_type": "mine", "auto_map": classes}
+    (folder / "config.json").write_text(json.dumps(content))
+    monkeypatch.setattr(allowed_code, "_allowed", set())
+    with pytest.raises(ConfigError, match=r"--allow-module transformers_modules\.mine"):
+        HfModel(str(folder))
+    assert not (tmp_path / "ran").exists()
+    allowed_code.allow_imports(["transformers_modules.mine"])
+    ours = load(folder)
+    torch.testing.assert_close(ours.logits(ours(IDS)), theirs(IDS).logits)
+    assert (export(ours, tmp_path / "export") / "mine.py").read_text() == (folder / "mine.py").read_text()
+    allowed_code._allowed.clear()
+    with pytest.raises(ConfigError, match="not allowed"):
+        Transformer(ours.config)
+
+
+@pytest.mark.slow
+def test_a_fresh_process_fetches_no_kernels_and_runs_beside_those_of_fla(publish):
+    """The tests hide fla, whose kernels transformers would call with tensors of the CPU."""
+    program = (
+        "import os, sys; from tokenmill.models.huggingface.convert import HfModel\n"
+        "print(HfModel(sys.argv[1]).config.transformers.cache, os.environ['USE_HUB_KERNELS'])"
+    )
+    output = subprocess.check_output([sys.executable, "-c", program, publish("qwen3_next")[0]], text=True)
+    assert output.split() == ["counts", "NO"]
+
+
+@pytest.mark.parametrize("name", ["cohere2", "lfm2"])
+def test_a_policy_scores_answers_that_share_a_prompt_as_transformers_does(name, publish, tmp_path):
+    folder, theirs = publish(name)
+    source = checkpoint.open_pieces(
+        jobs.run_job(IMPORT, {}, tmp_path, model=jobs.files(folder))["checkpoint"]
+    )
+    policy = ExampleModel(source, one_world(), ModelOptions(), Role(learns=True, lora=LoraConfig(rank=2)))
+    prompt, first, second = IDS[0, :12].tolist(), IDS[1, :9].tolist(), IDS[1, 20:].tolist()
+    found = policy.outputs(
+        [Example(prompt, [Answer(first), Answer(second)]), Example(second, [Answer(first)])]
+    )
+    engine = build_policy_engine(policy)
+    for ours, (context, answer) in zip(
+        found, [(prompt, first), (prompt, second), (second, first)], strict=True
+    ):
+        expected = scores_of(theirs, context + answer[:-1])[len(context) - 1 :][range(len(answer)), answer]
+        torch.testing.assert_close(ours.float(), expected, atol=1e-4, rtol=0)
+        [[score]] = engine.loglikelihood(
+            [ScoreRequest(context=tuple(context), continuations=(tuple(answer),))]
+        )
+        assert score.logprob == pytest.approx(expected.sum().item(), abs=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["cohere2", "lfm2"])
+def test_every_method_of_alignment_learns(name, publish, tmp_path):
+    inputs = jobs.small_inputs(tmp_path)
+    model = jobs.run_job(IMPORT, {}, tmp_path / "import", model=jobs.files(publish(name)[0]))
+    for method in ("qlora", "dpo", "grpo", "ppo", "reward model"):
+        entry, kind, options = jobs.METHODS[method]
+        options = options | {"device": "cpu", "num_steps": 2, "batch_size": 4, "learning_rate": 1e-3}
+        result = jobs.run_job(entry, options, tmp_path / f"tuned-{method}", **(inputs[kind] | model))
+        norms = [each["gradient_norm"] for each in jobs.metrics_of(result) if "gradient_norm" in each]
+        assert len(norms) == 2
+        assert min(norms) > 0
+
+
+@pytest.mark.slow
+def test_a_continued_pretraining_has_the_held_out_loss_of_transformers(publish, tmp_path):
+    folder, theirs = publish("cohere2")
+    tokens = write_tokens(tmp_path / "a.tokens", seed=1, num_documents=45, vocab_size=VOCAB_SIZE)
+    config = {"seq_len": 16, "batch_size": 4, "microbatch_size": 2, "num_steps": 3, "heldout_sequences": 999}
+    inputs = {"checkpoint": "model", "tokens": "tokens", "heldout": "tokens"}
+    train = {"entry": "tokenmill.training.trainer.run", "layout": "gang", "resources": {"tasks": 1}}
+    train |= {"inputs": inputs, "config": config | {"schedule": {"warmup_steps": 1}}}
+    both = {
+        "train": train,
+        "export": job_spec(IMPORT.replace("import", "export"), {"checkpoint": "train.checkpoint"}),
+    }
+    recipe = {"name": "on", "inputs": {"model": str(folder), "tokens": tokens}, "jobs": both}
+    run = tokenmill.run(
+        str(write_yaml(tmp_path / "on.yaml", recipe)), str(tmp_path / "run"), executor="local", quiet=True
+    )
+    trained = type(theirs).from_pretrained(tmp_path / "run/latest/export/model")
+    shard = TokenShard(tokens)
+    windows = [shard.read(start, start + 17).tolist() for start in range(0, shard.num_tokens - 16, 16)]
+    losses = torch.cat([-scores_of(trained, ids[:-1])[range(16), ids[1:]] for ids in windows])
+    assert run.metrics("train")[-1]["heldout_loss"] == pytest.approx(losses.mean().item(), abs=1e-5)
+    assert not torch.equal(trained.lm_head.weight, theirs.lm_head.weight)
