@@ -138,7 +138,8 @@ class _TrainingLoop:
         self._learner = build_learner(config, data.model, world, data.loader, initialise=False)
         self._is_logged = functools.partial(is_logged, config, task, data)
         self._calls = CallbackCalls(self._callbacks, self._learner, task, self._is_logged)
-        self._learner.before_update = self._calls.before_update if config.callbacks else None
+        if config.callbacks:
+            self._learner.before_update = self._calls.before_update
         policy = SavePolicy(
             keep=config.keep_checkpoints,
             keep_every_steps=config.keep_checkpoints_every_steps,
@@ -241,7 +242,7 @@ class _TrainingLoop:
         custom = self._calls.after_step(step, result) if config.callbacks else {}
         if self._learner.average and result.verdict == "take":
             self._learner.average.update()
-        measured = self._measure_heldout(step) | custom
+        measured = (self._measure_heldout(step) if config.is_heldout_due(step) else {}) | custom
         record = self._record(step, result, measured) if measured or self._is_logged(step) else {}
         self._add_point(step, result, record)
         if is_last or result.stop or result.save or step % config.checkpoint_every_steps == 0:
@@ -257,8 +258,6 @@ class _TrainingLoop:
         return step
 
     def _measure_heldout(self, step: int) -> dict[str, Any]:
-        if not self._config.is_heldout_due(step):
-            return {}
         with (
             self._task.doing("evaluation", f"the evaluation after step {step}"),
             self._watch.status.timing("evaluation"),
