@@ -257,7 +257,8 @@ class Transformer(nn.Module):
     def __new__(cls, config: TransformerConfig | None = None, *_: object, **__: object) -> "Transformer":
         """Choose the class by the config, so that every caller can run a whole model too."""
         is_whole = cls is Transformer and config is not None and config.is_whole
-        return super().__new__(load_with_torch("whole.model").WholeModel if is_whole else cls)
+        chosen: type[Transformer] = load_with_torch("whole.model").WholeModel if is_whole else cls
+        return super().__new__(chosen)
 
     def __init__(
         self, config: TransformerConfig, layout: Layout | None = None, chunk: Chunk | None = None

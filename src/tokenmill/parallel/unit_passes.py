@@ -148,9 +148,7 @@ class CallPasses:
             self._weights.refresh()  # the blocks that this pass has left out
         link, self._link = self._link, torch.empty(0)
         if output.requires_grad:
-            return output + _Mark.apply(link, functools.partial(self._start_backward, self._calls)).to(
-                output.dtype
-            )  # type: ignore[no-untyped-call,no-any-return]  # torch's
+            return output + _mark(link, functools.partial(self._start_backward, self._calls)).to(output.dtype)
         for unit in (EMBEDDING, HEAD):
             self._weights.free(unit)
         return output
@@ -164,7 +162,7 @@ class CallPasses:
         self._weights.prefetch(f"layers.{int(unit.partition('.')[2]) + 1}")  # the usual order
         output = run()
         reach = functools.partial(self._reach_call, self._calls, len(self._calls))
-        self._link = _Mark.apply(self._link, reach)  # type: ignore[no-untyped-call]  # torch's
+        self._link = _mark(self._link, reach)
         self._calls.append(unit)
         return output
 
@@ -202,6 +200,11 @@ class CallPasses:
                 self._gradients.take(unit)
         if self._gradients is not None:
             self._gradients.settle()
+
+
+def _mark(link: Tensor, reach: Callable[[], None]) -> Tensor:
+    marked: Tensor = _Mark.apply(link, reach)  # type: ignore[no-untyped-call]  # torch's
+    return marked
 
 
 class _Mark(torch.autograd.Function):

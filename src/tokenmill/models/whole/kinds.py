@@ -8,7 +8,7 @@ import functools
 import inspect
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -206,10 +206,14 @@ def remote_module(content: Mapping[str, Any]) -> str:
     return f"{REMOTE_PACKAGE}.{re.sub(r'[^0-9A-Za-z_]|^(?=[0-9])', '_', str(content.get('model_type')))}"
 
 
-@functools.lru_cache(maxsize=64)
 def arguments_of(cls: type[Any]) -> frozenset[str]:
     """Return the names of the arguments of a module's ``forward``."""
-    return frozenset(inspect.signature(cls.forward).parameters)
+    return _list_arguments(cls.forward)
+
+
+@functools.lru_cache(maxsize=64)
+def _list_arguments(function: Callable[..., Any]) -> frozenset[str]:
+    return frozenset(inspect.signature(function).parameters)
 
 
 @functools.lru_cache(maxsize=64)

@@ -278,18 +278,18 @@ class WholeModel(Transformer):
         attention = PassAttention(attend if isinstance(attend, tuple) else (attend, attend), cache)
         return self._call(ids, positions=positions.expand(len(ids), -1), attend=attention)
 
-    def _run_rows(self, ids: Tensor, mask: Tensor | None, attend: object, cache: KVCache | None) -> Tensor:
+    def _run_rows(self, ids: Tensor, mask: Tensor | None, attend: object, cache: object) -> Tensor:
         """Run rows that are padded on the right, or the new tokens of cached sequences, one after another."""
         if isinstance(attend, WithinDocuments):
             self._kind.require("masks_documents")
-        if mask is not None or not isinstance(cache, StateCache | None):
+        if mask is None and cache is None:
+            return self._call(ids, positions=_count_positions(ids, 0))
+        if mask is not None or not isinstance(cache, StateCache):
             raise ConfigError(
                 f"{self._kind.title} supports neither an attention mask nor a plain KV cache",
                 where="forward",
                 fix="give each sequence a row of its own, padded on the right",
             )
-        if cache is None:
-            return self._call(ids, positions=_count_positions(ids, 0))
         sequences = cache.states(0, ids.shape[1])
         pieces = torch.split(ids, [length for length, _ in sequences], dim=1)
         pairs = zip(pieces, sequences, strict=True)

@@ -8,6 +8,7 @@ import contextlib
 import functools
 import json
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -31,7 +32,8 @@ def build_on_meta(kind: OwnModule, config: TransformerConfig) -> nn.Module:
     """
     module = None
     # A constructor may read the values of its parameters. A real fault shows again on the CPU.
-    with register_module_parameter_registration_hook(_move_to_meta), contextlib.suppress(ConfigError):
+    hook: Any = _move_to_meta  # torch uses its result, although the annotation says None
+    with register_module_parameter_registration_hook(hook), contextlib.suppress(ConfigError):
         module = _construct(kind, config, seed=0)
     if module is None:
         module = _construct(kind, config, seed=0)

@@ -34,7 +34,7 @@ from tokenmill.models.whole.stand_ins import (
     observing,
     random_ids,
 )
-from tokenmill.models.whole.trial import Trial, are_close
+from tokenmill.models.whole.trial import ModelTrial, are_close
 
 __all__: list[str] = []
 
@@ -223,19 +223,19 @@ def _find_lengths(model: Any, seen: Observation) -> tuple[int, int]:
 
 def _choose_decoding(config: TransformerConfig, kind: TransformersModel, ids: Tensor) -> TransformerConfig:
     """Return the config with the fastest way to decode that gives the model's own results."""
-    own = Trial(config, _TRIAL_LEN)
+    own = ModelTrial(config, _TRIAL_LEN)
     own.check_causal()
     own.check_blocks()
     with contextlib.suppress(Exception):  # families refuse another attention in many ways
         attending = _with_attention(replace(config, transformers=replace(kind, attention=True)), ids)
-        trial = Trial(attending, _TRIAL_LEN)
+        trial = ModelTrial(attending, _TRIAL_LEN)
         if are_close(trial.run(ids), own.run(ids)):
             trial.check_packing()
             return attending
     for cache in ("counts", "takes_positions"):
         cached = replace(config, transformers=replace(kind, cache=cache))
         with contextlib.suppress(TokenmillError):
-            Trial(cached, _TRIAL_LEN).check_state()
+            ModelTrial(cached, _TRIAL_LEN).check_state()
             return cached
     return config
 
@@ -260,7 +260,7 @@ def _with_attention(config: TransformerConfig, ids: Tensor) -> TransformerConfig
     used: set[int] = set()
     token = mask_watcher.set(watch_mask)
     try:
-        Trial(config, _TRIAL_LEN).run(ids, attend=PassAttention((attend, attend_window)))
+        ModelTrial(config, _TRIAL_LEN).run(ids, attend=PassAttention((attend, attend_window)))
     finally:
         mask_watcher.reset(token)
     if not calls or len(windows - {0}) > 1:

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from tokenmill.internals import require_internal
 from tokenmill.kernels.attention import SlidingWindow, attention
 from tokenmill.models.whole.attention import PassAttention
-from tokenmill.models.whole.tensors import Place, cast_like_model, list_places
+from tokenmill.models.whole.tensors import TensorPlace, cast_like_model, list_places
 
 __all__: list[str] = []
 
@@ -49,7 +49,7 @@ def fill_stand_ins(root: nn.Module, dtype: torch.dtype = torch.float32, seed: in
         place.table[place.attribute] = made[value] if value in made else cast_like_model(value, place, dtype)
 
 
-def _draw(place: Place, like: Tensor, dtype: torch.dtype, seed: int, *, is_large: bool) -> Tensor:
+def _draw(place: TensorPlace, like: Tensor, dtype: torch.dtype, seed: int, *, is_large: bool) -> Tensor:
     if not like.is_floating_point():
         return torch.zeros(like.shape, dtype=like.dtype, device="cpu")
     is_matrix = like.dim() > 1 and like.shape[-1] >= _MIN_WIDTH

@@ -29,7 +29,7 @@ HEAD = "head.weight"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
+class TensorPlace:
     """An attribute of a module that holds a tensor."""
 
     owner: nn.Module
@@ -73,15 +73,15 @@ def blocks_of(module: nn.Module) -> list[nn.Module]:
     return list(layers)
 
 
-def list_places(root: nn.Module) -> Iterator[Place]:
+def list_places(root: nn.Module) -> Iterator[TensorPlace]:
     """Yield every place of a parameter or a buffer, under each of its paths."""
     for prefix, owner in root.named_modules(remove_duplicate=False):
         for attribute, value in (*owner._parameters.items(), *owner._buffers.items()):
             if value is not None:
-                yield Place(owner=owner, attribute=attribute, path=f"{prefix}.{attribute}".lstrip("."))
+                yield TensorPlace(owner=owner, attribute=attribute, path=f"{prefix}.{attribute}".lstrip("."))
 
 
-def name_tensors(module: nn.Module) -> dict[str, list[Place]]:
+def name_tensors(module: nn.Module) -> dict[str, list[TensorPlace]]:
     """Return tokenmill's name -> all places, for each stored tensor. A tied head has a name of its own."""
     root = root_of(module)
     numbers: dict[nn.Module, int] = {}
@@ -93,7 +93,7 @@ def name_tensors(module: nn.Module) -> dict[str, list[Place]]:
         if each in numbers
     }
     ends: Any = module
-    groups: dict[object, list[Place]] = defaultdict(list)
+    groups: dict[object, list[TensorPlace]] = defaultdict(list)
     for place in list_places(root):
         if place.owner is ends.head and place.attribute == "weight":
             groups[HEAD].append(place)
@@ -103,7 +103,7 @@ def name_tensors(module: nn.Module) -> dict[str, list[Place]]:
     return dict(sorted(named.items(), key=lambda item: _unit_order(item[0])))
 
 
-def _name(key: object, places: Sequence[Place], prefixes: dict[str, str]) -> str:
+def _name(key: object, places: Sequence[TensorPlace], prefixes: dict[str, str]) -> str:
     if isinstance(key, str):
         return key
     found = [_split_at_block(place.path, prefixes) for place in places]
@@ -200,7 +200,7 @@ class Bindings:
                 path, _, attribute = each.path.removesuffix(".weight").rpartition(".")
                 self._pairs.append((root.get_submodule(path)._modules, attribute, parent._modules, leaf))
 
-    def _add_tensor(self, holders: nn.Module, name: str, places: Sequence[Place]) -> None:
+    def _add_tensor(self, holders: nn.Module, name: str, places: Sequence[TensorPlace]) -> None:
         holder, leaf = _holder_of(holders, name)
         value = places[0].value
         empty = torch.empty(stored_shape(value), dtype=value.dtype, device="meta")
@@ -229,7 +229,7 @@ class Bindings:
                 place.table[place.attribute] = cast_like_model(value, place, dtype).to(device)
 
 
-def cast_like_model(value: Tensor, place: Place, dtype: torch.dtype) -> Tensor:
+def cast_like_model(value: Tensor, place: TensorPlace, dtype: torch.dtype) -> Tensor:
     """Return the tensor of a place in the dtype that it has in a model of ``dtype``."""
     if not value.is_floating_point():
         return value

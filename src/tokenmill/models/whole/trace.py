@@ -29,7 +29,7 @@ from tokenmill.models.whole.attention import PassAttention
 from tokenmill.models.whole.kinds import OUTSIDE_BLOCKS, arguments_of
 from tokenmill.models.whole.stand_ins import StandIns, factors_of, plain_options
 from tokenmill.models.whole.tensors import blocks_of
-from tokenmill.models.whole.trial import Trial
+from tokenmill.models.whole.trial import ModelTrial
 from tokenmill.parallel.layout import Layout
 
 __all__: list[str] = []
@@ -41,7 +41,7 @@ _CPU_STRIDE = 32
 
 
 @dataclass(frozen=True, kw_only=True)
-class Shapes:
+class WholeShapes:
     """The parameters of a whole model."""
 
     blocks: tuple[tuple[ParameterShard, ...], ...]
@@ -58,7 +58,7 @@ class Shapes:
 
 
 @functools.lru_cache(maxsize=16)
-def list_shapes(config: TransformerConfig) -> Shapes:
+def list_shapes(config: TransformerConfig) -> WholeShapes:
     """Return the parameters of a model."""
     with torch.device("meta"):
         model = Transformer(config, Layout.alone())
@@ -71,7 +71,7 @@ def list_shapes(config: TransformerConfig) -> Shapes:
                 name=name, shape=tuple(value.shape), is_exact=is_exact, is_tied=name in model.tied
             )
 
-    return Shapes(
+    return WholeShapes(
         blocks=tuple(tuple(list_shards(block, f"layers.{key}.")) for key, block in model.layers.items()),
         ends=tuple(each for each in list_shards(model, "") if not each.name.startswith("layers.")),
         num_kept=sum(value.numel() for value in model.buffers()),
@@ -181,7 +181,7 @@ def _without_logs() -> Iterator[None]:
 
 def _trace_thrice(config: TransformerConfig, dtype: torch.dtype, way: _Way) -> list[Mapping[int, _Costs]]:
     fake_mode = require_internal("torch._subclasses.FakeTensorMode", "plans of whole models")
-    trial = Trial(config, way.stride, dtype)
+    trial = ModelTrial(config, way.stride, dtype)
     trial.module.train()
     traces = []
     for length in (way.stride, 2 * way.stride, 3 * way.stride):
@@ -218,7 +218,7 @@ class _WithFusedAttention(TorchFunctionMode):
 class _Tracer:
     """Adds up the costs of one forward pass, by the block that is running."""
 
-    def __init__(self, trial: Trial, *, skips_repeats: bool) -> None:
+    def __init__(self, trial: ModelTrial, *, skips_repeats: bool) -> None:
         self._trial = trial
         self._skips_repeats = skips_repeats
         self._costs: dict[int, _Costs] = defaultdict(_Costs)
@@ -293,7 +293,7 @@ def list_cached_heads(config: TransformerConfig) -> tuple[tuple[int, int], ...]:
     if config.recurrent is not None:
         return ()
     with torch.device("cpu"), torch.no_grad():
-        trial = Trial(config, 0)
+        trial = ModelTrial(config, 0)
         ids = trial.draw_ids(1)
         options = plain_options(ids, config.sliding_window)
         trial.run(ids, **options)
@@ -305,7 +305,7 @@ def list_cached_heads(config: TransformerConfig) -> tuple[tuple[int, int], ...]:
 def count_state(config: TransformerConfig) -> tuple[int, int]:
     """Count the values that a model keeps for any sequence, and those for each of its tokens."""
     with torch.device("cpu"), torch.no_grad():
-        trial = Trial(config, 0)
+        trial = ModelTrial(config, 0)
         if config.recurrent is None or "state" not in arguments_of(type(trial.module)):
             return 0, 0
         ids = trial.draw_ids(1)
@@ -323,8 +323,7 @@ def _count_values(held: Any, seen: set[int]) -> int:
     seen.add(id(held))
     if isinstance(held, Tensor):
         return held.numel()
-    if isinstance(held, Mapping):
-        parts = held.values()
-    else:
-        parts = held if isinstance(held, list | tuple) else getattr(held, "__dict__", {}).values()
+    parts = held
+    if not isinstance(held, list | tuple):
+        parts = (held if isinstance(held, Mapping) else getattr(held, "__dict__", {})).values()
     return sum(_count_values(each, seen) for each in parts)

@@ -54,7 +54,7 @@ def are_close(found: Tensor, expected: Tensor, tolerance: float = _TOLERANCE) ->
     return bool((distances <= tolerance * torch.linalg.vector_norm(expected.float(), dim=-1) + 1e-12).all())
 
 
-class Trial:
+class ModelTrial:
     """A whole model with stand-in weights. Each check raises ConfigError if the model fails it.
 
     Attributes:
@@ -238,7 +238,7 @@ def try_whole_model(config: TransformerConfig, seq_len: int) -> tuple[str, ...]:
 @functools.lru_cache(maxsize=16)
 @torch.inference_mode(mode=False)
 def _try_cached(config: TransformerConfig, length: int) -> tuple[str, ...]:
-    trial = Trial(config, length)
+    trial = ModelTrial(config, length)
     parts: Any = trial.module
     if (parts.head.weight is parts.embed.weight) != config.tied_embeddings:
         fix = "write `if config.tied_embeddings: self.head.weight = self.embed.weight` in its constructor"
@@ -261,7 +261,7 @@ def _try_cached(config: TransformerConfig, length: int) -> tuple[str, ...]:
     return (*_warn_of_unused(trial), *_warn_of_bfloat16(config))
 
 
-def _recomputes_alike(config: TransformerConfig, trial: Trial) -> bool:
+def _recomputes_alike(config: TransformerConfig, trial: ModelTrial) -> bool:
     with torch.device("meta"):
         model = Transformer(config)
     fill_buffers(model, torch.device("cpu"))
@@ -276,7 +276,7 @@ def _recomputes_alike(config: TransformerConfig, trial: Trial) -> bool:
             hidden = model(trial.draw_ids(2)[:, :_MIN_TRIAL_LEN], through=through)
             loss = sum(model.take_own_losses().values(), hidden.sin().sum())
         try:
-            found = torch.autograd.grad(loss, list(model.parameters()), allow_unused=True)
+            found: Any = torch.autograd.grad(loss, list(model.parameters()), allow_unused=True)
         except RuntimeError as error:
             if through is None:
                 raise trial.refuse(
@@ -284,10 +284,10 @@ def _recomputes_alike(config: TransformerConfig, trial: Trial) -> bool:
                 ) from error
             return False
         gradients.append(torch.cat([each.flatten() for each in found if each is not None]))
-    return are_close(*gradients)
+    return are_close(gradients[0], gradients[1])
 
 
-def _warn_of_unused(trial: Trial) -> Iterator[str]:
+def _warn_of_unused(trial: ModelTrial) -> Iterator[str]:
     _, nodes = trial.observe()
     reached = {node.variable for node in nodes if hasattr(node, "variable")}
     head = set(trial.module.get_submodule("head").parameters())
@@ -302,7 +302,7 @@ def _warn_of_unused(trial: Trial) -> Iterator[str]:
 
 def _warn_of_bfloat16(config: TransformerConfig) -> Iterator[str]:
     try:
-        trial = Trial(config, _MIN_TRIAL_LEN, torch.bfloat16)
+        trial = ModelTrial(config, _MIN_TRIAL_LEN, torch.bfloat16)
         trial.module.train()
         trial.run(trial.draw_ids(1))
     except ConfigError as error:
@@ -318,7 +318,7 @@ def find_adaptable(config: TransformerConfig) -> frozenset[str]:
     Routers are left out, and so is the projection after a state space layer, which PEFT refuses.
     """
     with torch.device("cpu"):
-        trial = Trial(config, _MIN_TRIAL_LEN)
+        trial = ModelTrial(config, _MIN_TRIAL_LEN)
         seen, nodes = trial.observe()
     found: dict[str, bool] = {}
     for name, (place, *_) in name_tensors(trial.module).items():
