@@ -43,7 +43,7 @@ MAX_SHARE = 0.02
 MAX_BFLOAT16_NATS = 0.05
 """Difference of the mean loss in bfloat16."""
 _LEARNING_RATE = 0.02
-_SGD = {"kind": "torch.optim.SGD", "weight_decay": 0.0, "max_gradient_norm": 1e9}
+_SGD = {"kind": "torch.optim.SGD", "weight_decay": 0.0}
 _EXPORT = "tokenmill.training.checkpointing.pretrained.run_export"
 _NUM_EXAMPLES = 8
 
@@ -172,6 +172,7 @@ class Steps:
             loss = torch.cat(terms).mean()
             optimizer.zero_grad()
             loss.backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             losses.append(loss.item())
         return model, losses

@@ -144,6 +144,7 @@ class ExampleModel(ParallelModel):
         """Drop the weights of a frozen model; ``loaded`` reads them from the checkpoint again."""
         assert not self.role.learns
         self.chunks = []
+        self._calls = {}
         release_freed_memory()
 
     def run(self, examples: Sequence[Example], loss: Loss, *, learn: bool) -> dict[str, float]:

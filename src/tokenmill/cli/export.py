@@ -12,6 +12,7 @@ from tokenmill.api.used_weights import print_origin
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument
 from tokenmill.errors import ConfigError, IdentityError, InputError
+from tokenmill.executors.inputs.options import split_options
 from tokenmill.executors.inputs.weights_origin import find_origin, refuse_adapter
 from tokenmill.executors.job import Piece
 from tokenmill.executors.quota.removal import Remover
@@ -163,7 +164,9 @@ def _convert(
     ]
     with tempfile.TemporaryDirectory(prefix="tokenmill-export-") as temporary:
         given = tokenizer_of(source, model, tokenizer) if tokenizer else None
-        opened, found = import_model(pieces, temporary, given)
+        opened, found = import_model(
+            pieces, temporary, given, split_options(model)[1].implementation or "auto"
+        )
         if found is None:
             raise InputError(
                 "a model without its tokenizer",

@@ -16,9 +16,9 @@ import torch
 from tokenmill import storage
 from tokenmill.allowed_code import allow_imports
 from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
-from tokenmill.errors import InputError
+from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.inputs.model_names import hub_name, open_hub_model, path_or_hub
-from tokenmill.executors.inputs.options import split_options
+from tokenmill.executors.inputs.options import InputOptions, split_options
 from tokenmill.executors.inputs.weights_origin import refuse_adapter
 from tokenmill.executors.job import Piece
 from tokenmill.executors.record.files import is_run
@@ -198,7 +198,20 @@ def folder_of(place: str, port: str) -> str:
     Raises:
         InputError: the run has no such result, or a name is neither a path nor on the Hub.
     """
-    place, options = split_options(place)
+    location, options = split_options(place)
+    url = _find_folder(location, port, options.implementation or "auto")
+    has_choice = port != "checkpoint" or not options.implementation or CONFIG_NAME in storage.list_names(url)
+    if not has_choice or options != InputOptions(implementation=options.implementation):
+        raise ConfigError(
+            "an option that does not apply to this model",
+            where=place,
+            expected="#implementation on a Hugging Face folder; a checkpoint keeps that of its import",
+            fix=f"give the model as {location}",
+        )
+    return url
+
+
+def _find_folder(place: str, port: str, implementation: str) -> str:
     if match := _RESULT.fullmatch(place):
         run, job, port = match.groups()
         if is_run(run):
@@ -206,7 +219,7 @@ def folder_of(place: str, port: str) -> str:
     found = path_or_hub(place, missing=f"no {'tokenizer' if port == 'tokenizer' else 'model'} here")
     if storage.is_hub_model(found) and port in ("tokenizer", "adapter"):
         return open_hub_model(found).download(has_weights=port == "adapter")
-    found = fetch_model(found, place, implementation=options.implementation or "auto")
+    found = fetch_model(found, place, implementation=implementation)
     url = found if "://" in found else storage.absolute(found)
     if RUN_JSON in storage.list_names(url):
         return _results(url, port, place)[-1]

@@ -72,12 +72,9 @@ class Stage:
 
     def cache(self, max_len: int) -> StaticCache:
         """An empty cache of equally long rows for these layers; the engine itself uses pages directly."""
-        if (
-            heads := load_with_torch("whole.trace").list_cached_heads(self.model.config)
-            if self.model.config.is_whole
-            else ()
-        ):
-            return StaticCache(range(len(heads)), max_len)
+        config = self.model.config
+        if config.is_whole and config.recurrent is None:
+            return StaticCache(range(len(load_with_torch("whole.trace").list_cached_heads(config))), max_len)
         return StaticCache(map(int, self.model.layers), max_len)
 
     def hidden(

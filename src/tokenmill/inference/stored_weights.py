@@ -51,10 +51,9 @@ def checkpoint_tensors(checkpoint: Checkpoint) -> StoredTensors:
     """The model of a checkpoint of any layout; only the boxes that are asked for are read."""
 
     def read(key: str, offset: Shape, shape: Shape) -> Tensor:
-        values = checkpoint.read(key, offset=offset, shape=shape)
-        if key.startswith("model.other."):  # the encoders of a whole model may store infinity as a limit
-            return values
-        return check_finite(values, where=f"{checkpoint.url}, {key}")
+        return check_finite(
+            checkpoint.read(key, offset=offset, shape=shape), where=f"{checkpoint.url}, {key}"
+        )
 
     keys = [key for key in checkpoint.names if key.startswith("model.")]
     return [(key.removeprefix("model."), functools.partial(read, key)) for key in keys]

@@ -132,7 +132,8 @@ def check_model(sizes: TransformerConfig, *, seq_len: int, num_gpus: int, job: s
     num_heads = sizes.mamba.num_heads if sizes.mamba else sizes.num_heads
     num_kv_heads = 1 if sizes.mamba else sizes.num_kv_heads
     # With more GPUs than KV heads, vLLM gives each of those heads to equally many GPUs.
-    if num_heads % num_gpus or (num_kv_heads % num_gpus and num_gpus % num_kv_heads):
+    is_known = not sizes.is_whole or sizes.recurrent is None  # else tokenmill has never seen its heads
+    if is_known and (num_heads % num_gpus or (num_kv_heads % num_gpus and num_gpus % num_kv_heads)):
         raise ConfigError(
             "vLLM cannot divide the policy's heads among the GPUs of a task",
             where="resources.gpus",

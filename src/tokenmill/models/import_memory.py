@@ -5,10 +5,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.errors import FormatError, StorageError
+from tokenmill.errors import FormatError, StorageError, TokenmillError
 from tokenmill.models.gguf.file import GgufFile
-from tokenmill.models.huggingface.families import read_config
-from tokenmill.models.stored import find_model, read_hf_config
+from tokenmill.models.stored import find_model, read_any_config, read_hf_config
 from tokenmill.storage import FileInfo
 
 __all__ = ["count_quantized_parameters", "estimate_import_bytes"]
@@ -55,8 +54,8 @@ def count_quantized_parameters(urls: Sequence[str]) -> int:
     if not content.get("quantization_config"):
         return 0
     try:
-        return read_config(content, where=stored.url)[0].num_parameters
-    except FormatError:  # the import reads more kinds of configs, and reports those that it cannot
+        return read_any_config(content, stored.url)[0].num_parameters
+    except TokenmillError:  # the import reads more kinds of configs, and reports those that it cannot
         return 0
 
 

@@ -148,6 +148,8 @@ def check_finite(weight: Tensor, *, where: str) -> Tensor:
     """Return a stored tensor; raises InputError if it holds NaN or infinity. ``where`` names the tensor."""
     if not (weight.is_floating_point() and weight.numel()):
         return weight
+    if weight.numel() == 1 and where.endswith(("_min", "_max")) and not weight.isnan():
+        return weight  # the encoders of Gemma 4 store the limits of a clamp, which may be infinite
     values = weight.float() if weight.element_size() == 1 else weight  # float8 has no reductions
     # Unlike a mask from isfinite, the extremes need no memory; a NaN anywhere becomes both of them.
     if all(math.isfinite(extreme) for extreme in torch.aminmax(values)):

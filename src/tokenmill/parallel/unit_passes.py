@@ -20,7 +20,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from tokenmill.errors import ConfigError
 from tokenmill.internals import require_internal
+from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.parallel.sharded_gradients import ShardedGradients
 from tokenmill.parallel.sharded_weights import EMBEDDING, HEAD, ShardedWeights, units_of
 
@@ -122,9 +124,20 @@ class CallPasses:
 
     After each call comes a mark in the graph. The marks form a chain that ends in the loss, so the backward
     pass meets each of them, in reverse order, whichever results of a block have a gradient.
+
+    Args:
+        model: the model.
+        weights: its parameters.
+        gradients: its gradients, if they are sharded.
+        ranks: those that must agree on the calls.
     """
 
-    def __init__(self, model: nn.Module, weights: ShardedWeights, gradients: ShardedGradients | None) -> None:
+    def __init__(
+        self, model: nn.Module, weights: ShardedWeights, gradients: ShardedGradients | None, ranks: Group
+    ) -> None:
+        self._model = model
+        self._ranks = ranks
+        self._orders: dict[bool, list[str]] = {}
         self._weights = weights
         self._gradients = gradients
         self._units = {
@@ -142,10 +155,9 @@ class CallPasses:
             self._weights.gather(unit)
         self._weights.prefetch("layers.0")
         output = run()
+        self._check_order(self._calls, is_complete=True)
         for unit in self._units.values():  # the last one called, and any that was prefetched in vain
             self._weights.free(unit)
-        if self._weights.is_stale:
-            self._weights.refresh()  # the blocks that this pass has left out
         link, self._link = self._link, torch.empty(0)
         if output.requires_grad:
             return output + _mark(link, functools.partial(self._start_backward, self._calls)).to(output.dtype)
@@ -156,6 +168,7 @@ class CallPasses:
     def block(self, block: nn.Module, inputs: Tensor, run: Callable[[], Tensor]) -> Tensor:
         """Return the result of ``run``, which calls a block."""
         unit = self._units[block]
+        self._check_order([*self._calls, unit], is_complete=False)
         if self._calls and self._calls[-1] != unit:
             self._weights.free(self._calls[-1])
         self._weights.gather(unit)
@@ -165,6 +178,25 @@ class CallPasses:
         self._link = _mark(self._link, reach)
         self._calls.append(unit)
         return output
+
+    def _check_order(self, calls: list[str], *, is_complete: bool) -> None:
+        """Refuse calls that differ from the first pass in this mode, or in that pass from another rank's.
+
+        Blocks often have equal sizes, so the collectives of different ones would pair up without an error.
+        """
+        expected = self._orders.get(self._model.training)
+        if expected is None and is_complete:
+            others = (each for each in gather_objects(calls, self._ranks) if each != calls)
+            expected = self._orders[self._model.training] = next(others, calls)
+        if expected is not None and calls != (expected if is_complete else expected[: len(calls)]):
+            raise ConfigError(
+                "the model chooses its blocks by its input, so ranks cannot shard their gradients or weights",
+                where="parallel.sharding",
+                expected=f"the calls {' '.join(expected)}"[:200],
+                got=" ".join(calls)[:200],
+                fix="call every block and mask its result, or "
+                "--set jobs.JOB.config.parallel.sharding=optimizer",
+            )
 
     def _start_backward(self, calls: list[str]) -> None:
         name = "torch.autograd.Variable._execution_engine.queue_callback"

@@ -170,6 +170,14 @@ def check(
     if model.whole is not None:
         stages = parallel.pp * parallel.chunks_per_rank
         model.whole.check_layout(tp=parallel.tp, cp=parallel.cp, pp=stages, ep=parallel.ep)
+    if model.whole is not None and parallel.recompute == "selective":
+        raise ConfigError(
+            f"{model.whole.title} does not support selective recomputation",
+            where="recompute",
+            expected="none or full: its code may change in place the results of matmuls, which would be kept",
+            got="selective",
+            fix="--set jobs.JOB.config.parallel.recompute=full",
+        )
     for layer in model.all_layers:
         layer.check_layout(cp=parallel.cp)
     local_ranges(seq_len, parallel.cp, 0, parallel.context_order)

@@ -123,6 +123,7 @@ class ParallelModel:
         self.set_seq_len(seq_len)
         self._schedules: dict[int, PipelineSchedule] = {}
         self._through = self._block_runner()
+        self._calls: dict[ShardedWeights, CallPasses] = {}
         self._resident = [self._resident_weights(chunk) for chunk in self.chunks]
         self.buckets = [
             self._buckets(chunk, each) for chunk, each in zip(self.chunks, self._weights(), strict=True)
@@ -290,9 +291,13 @@ class ParallelModel:
     ) -> ForwardPass:
         """A forward pass that has its units gathered, and their gradients reduced."""
         gradients = buckets if isinstance(buckets, ShardedGradients) else None
+        if weights is not None and self.config.is_whole:
+            weights.refresh()  # all at once, so that the order of its calls does not matter
         if weights is None or (gradients is None and weights.is_resident and not weights.is_stale):
             return run
-        units = (CallPasses if self.config.is_whole else UnitPasses)(chunk, weights, gradients)
+        if self.config.is_whole and weights not in self._calls:  # it remembers the order of the calls
+            self._calls = {weights: CallPasses(chunk, weights, gradients, self.layout.data)}
+        units = self._calls.get(weights) or UnitPasses(chunk, weights, gradients)
         inner = self._through
 
         def forward(received: Tensor | None, microbatch: int) -> Tensor:

@@ -48,7 +48,7 @@ KINDS = EXAMPLES | {"plain": "tricky_models.Plain"}
 LAYOUTS = {
     "fsdp": {"sharding": "parameters", "recompute": "full"},
     "zero1": {"sharding": "optimizer"},
-    "zero2": {"sharding": "gradients", "recompute": "selective"},
+    "zero2": {"sharding": "gradients"},
 }
 
 

@@ -100,7 +100,7 @@ def _describe_whole(config: str) -> tuple[str, ...]:
             if published
             else ""
         )
-        + ". To keep the routers as they are, freeze them in optimizer.rules (docs/any-model.md)",
+        + ". To freeze the routers: optimizer.rules: [{names: '[.](gate|router)[.]', frozen: true}]",
     )
 
 

@@ -151,10 +151,7 @@ class TransformersModel(WholeKind):
             decoding = "it takes tokenmill's attention"
         elif not self.cache:
             decoding += " without a cache"
-        return (
-            f"{self.model_type} runs through transformers {self.version}, with data parallelism and FSDP; "
-            f"{decoding} (docs/any-model.md)"
-        )
+        return f"{self.model_type} runs through transformers {self.version}; {decoding} (docs/any-model.md)"
 
     def build_whole(self, config: ModelConfig) -> "nn.Module":
         """Let transformers build it."""

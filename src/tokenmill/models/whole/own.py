@@ -38,6 +38,7 @@ def build_on_meta(kind: OwnModule, config: TransformerConfig) -> nn.Module:
     if module is None:
         module = _construct(kind, config, seed=0)
     _check_parts(kind, config, module)
+    _check_tensors(kind, module)
     return module
 
 
@@ -78,6 +79,23 @@ def _check_parts(kind: OwnModule, config: TransformerConfig, module: nn.Module) 
     if not isinstance(layers, nn.ModuleList | nn.Sequential) or len(layers) != config.num_layers:
         fix = "self.layers = nn.ModuleList(Block(config) for _ in range(config.num_layers))"
         raise refuse("layers", f"an nn.ModuleList of {config.num_layers} blocks", _describe(layers), fix)
+
+
+def _check_tensors(kind: OwnModule, module: nn.Module) -> None:
+    """Refuse what would be lost when the module gets tokenmill's tensors in the place of its own."""
+
+    def refuse(what: str, name: str, fix: str) -> ConfigError:
+        return ConfigError(f"{kind.title} {what}", where=kind.source, got=name, fix=fix)
+
+    for name, value in module.named_parameters(remove_duplicate=False):
+        if name in ("embed.weight", "head.weight") and not value.requires_grad:
+            rule = f"optimizer.rules: [{{names: {name.partition('.')[0]}, frozen: true}}]"
+            raise refuse("freezes its embedding or its head", name, f"leave that to the training: {rule}")
+        if value._backward_hooks or getattr(value, "_post_accumulate_grad_hooks", None):
+            raise refuse("has a hook on a parameter", name, "register the hook on an activation, in forward")
+    for name, value in module.named_buffers():
+        if value.is_meta:
+            raise refuse("makes a buffer from a parameter", name, "make both from the same plain tensor")
 
 
 def _describe(part: object) -> str:

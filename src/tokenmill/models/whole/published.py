@@ -54,6 +54,8 @@ def build_published(
     text = kind.config if sizes is None else json.dumps(change_config(kind, sizes))
     content = json.loads(text, object_hook=_read_special_float)
     config_class, model_class = find_classes(content, kind.code)
+    if content.get("rescale_every"):  # RWKV would divide its weights in place, to keep within float16
+        content["rescale_every"] = 0
     config = config_class.from_dict(_without_dtypes(content))
     options = {"attn_implementation": implementation} if implementation else {}
     # In bfloat16, the tensors that a family wants in float32 stand out.

@@ -32,7 +32,9 @@ from tokenmill.models.whole.stand_ins import (
     StandIns,
     fill_stand_ins,
     observing,
+    on_cpu,
     random_ids,
+    shorten_chunks,
 )
 from tokenmill.models.whole.trial import ModelTrial, are_close
 
@@ -43,7 +45,7 @@ MAX_CODE_BYTES = 2_000_000
 _ANOTHER_MODEL = (
     "take another model; to evaluate this one, serve it with another program and give its endpoint"
 )
-_TRIAL_LEN = 24
+_TRIAL_LEN = 12
 _UNKNOWN_SEQ_LEN = 2048
 _PADDING_UNIT = 16
 """Engines pad rows to multiples of this, and the padding must have positions too."""
@@ -69,7 +71,7 @@ def describe_model(content: Mapping[str, Any], where: str) -> tuple[TransformerC
         code = _read_code(where.rpartition("/")[0])
     kept = {key: value for key, value in content.items() if key != "quantization_config"}
     try:
-        with _quietly(), torch.inference_mode(mode=False), torch.no_grad(), torch.device("cpu"):
+        with _quietly(), torch.inference_mode(mode=False), torch.no_grad(), on_cpu():
             return _describe(json.dumps(kept), code)
     except (MissingExtraError, VersionError):
         raise
@@ -127,6 +129,7 @@ def _describe(text: str, code: str) -> tuple[TransformerConfig, int]:
         raise _unsupported(kind, "has no single table of token embeddings, or no linear output layer")
     is_tied = head.weight is table
     fill_stand_ins(model)
+    shorten_chunks(model)
     ids = random_ids(head.out_features, 1, _TRIAL_LEN)
     with observing(model) as seen:
         factor, soft_cap = _probe_head(kind, model, ids)
@@ -208,12 +211,14 @@ def _find_lengths(model: Any, seen: Observation) -> tuple[int, int]:
     lengths = [getattr(text, name, None) for name in names]
     stated = next((each for each in lengths if isinstance(each, int) and each > 0), 0)
     rope = getattr(text, "rope_parameters", None) or {}
-    limit = 0
-    if rope.get("rope_type") == "longrope" and rope.get("short_factor") != rope.get("long_factor"):
-        # Beyond this length all positions of a batch change, so a text would depend on its neighbours.
-        limit = int(rope.get("original_max_position_embeddings", stated))
-    elif rope.get("rope_type") == "dynamic":
-        limit = stated
+    # Beyond these lengths all positions of a batch change, so a text would depend on its neighbours.
+    limits = []
+    for own in (rope, *(each for each in rope.values() if isinstance(each, Mapping))):
+        if own.get("rope_type") == "longrope" and own.get("short_factor") != own.get("long_factor"):
+            limits.append(int(own.get("original_max_position_embeddings", stated)))
+        elif own.get("rope_type") == "dynamic":
+            limits.append(stated)
+    limit = min(limits, default=0)
     for value in seen.readers:
         is_table = value.dim() == 2 and 0 <= len(value) - stated <= 2 and not rope
         if is_table and value is not model.get_input_embeddings().weight:
@@ -221,21 +226,28 @@ def _find_lengths(model: Any, seen: Observation) -> tuple[int, int]:
     return limit or stated or _UNKNOWN_SEQ_LEN, limit
 
 
+def _start_trial(config: TransformerConfig) -> ModelTrial:
+    trial = ModelTrial(config, _TRIAL_LEN)
+    trial.skip_repeats()
+    return trial
+
+
 def _choose_decoding(config: TransformerConfig, kind: TransformersModel, ids: Tensor) -> TransformerConfig:
     """Return the config with the fastest way to decode that gives the model's own results."""
-    own = ModelTrial(config, _TRIAL_LEN)
+    own = _start_trial(config)
     own.check_causal()
     own.check_blocks()
+    own.check_backward()
     with contextlib.suppress(Exception):  # families refuse another attention in many ways
         attending = _with_attention(replace(config, transformers=replace(kind, attention=True)), ids)
-        trial = ModelTrial(attending, _TRIAL_LEN)
+        trial = _start_trial(attending)
         if are_close(trial.run(ids), own.run(ids)):
             trial.check_packing()
             return attending
     for cache in ("counts", "takes_positions"):
         cached = replace(config, transformers=replace(kind, cache=cache))
         with contextlib.suppress(TokenmillError):
-            ModelTrial(cached, _TRIAL_LEN).check_state()
+            _start_trial(cached).check_state()
             return cached
     return config
 

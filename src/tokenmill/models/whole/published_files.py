@@ -11,6 +11,7 @@ import json
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import PurePath
 from typing import Any
 
 import torch
@@ -70,8 +71,7 @@ def read_tensors(
                 )
                 continue
             read_from[name] = convert
-            if not name.startswith("other."):  # encoders may store infinity as a limit
-                check_finite(value, where=f"{where}, {path}")
+            check_finite(value, where=f"{where}, {path}")
             yield name, value.reshape(stored_shape(value)).contiguous()
     if missing := [paths[0] for name, paths in list_paths(config).items() if name not in read_from]:
         more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
@@ -209,4 +209,4 @@ def describe_export(config: TransformerConfig, dtype: str) -> dict[str, Any]:
 def code_files(config: TransformerConfig) -> dict[str, bytes]:
     """Return the files of a model's remote code."""
     code = config.transformers.code if config.transformers else ""
-    return {name: text.encode() for name, text in json.loads(code or "{}").items()}
+    return {PurePath(name).name: text.encode() for name, text in json.loads(code or "{}").items()}

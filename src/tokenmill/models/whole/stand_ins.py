@@ -10,7 +10,7 @@ import functools
 import math
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -29,6 +29,9 @@ MAX_REAL_VALUES = 1 << 25
 _MAX_SMALL_VALUES = 1 << 16
 _MIN_WIDTH = 32
 """A tensor with a narrower last dim, such as the kernel of a convolution, is no matrix."""
+_CHUNK_LEN = 8
+_SHIFT = 7
+"""Distance of the two entries that make a product; odd, so that it crosses the pairs of RoPE."""
 _DispatchMode: Any = require_internal("torch.utils._python_dispatch.TorchDispatchMode", "whole models")
 _OPERANDS = {"mm": 0, "bmm": 0, "_grouped_mm": 0, "grouped_mm_fallback": 0, "addmm": 1, "baddbmm": 1}
 """Matmul -> the place of its first factor among its arguments."""
@@ -47,6 +50,13 @@ def fill_stand_ins(root: nn.Module, dtype: torch.dtype = torch.float32, seed: in
             drawn = _draw(place, value, dtype, seed, is_large=is_large)
             made[value] = nn.Parameter(drawn, value.requires_grad) if is_parameter else drawn
         place.table[place.attribute] = made[value] if value in made else cast_like_model(value, place, dtype)
+
+
+def shorten_chunks(root: nn.Module) -> None:
+    """Let state space layers scan in short chunks. Only rounding changes, and a short text is not padded."""
+    for module in root.modules():
+        if hasattr(module, "A_log") and isinstance(vars(module).get("chunk_size"), int):
+            vars(module)["chunk_size"] = _CHUNK_LEN
 
 
 def _draw(place: TensorPlace, like: Tensor, dtype: torch.dtype, seed: int, *, is_large: bool) -> Tensor:
@@ -112,10 +122,12 @@ def _multiply(left: Tensor, right: Tensor) -> Tensor:
         raise TypeError(f"a matmul of {left.dtype} and {right.dtype}")
     if not is_stand_in(right):
         return _multiply(right.mT, left.mT).mT.contiguous()
-    outputs = torch.arange(right.shape[-1], device="cpu")
-    first = outputs * 7919 % left.shape[-1]
-    second = (outputs * outputs + 1) % 104_729 % left.shape[-1]
-    return 0.4 * left.index_select(-1, first) - 0.3 * left.index_select(-1, second)
+    width = right.shape[-1]
+    mixed = left[..., :width].mul(0.4).sub_(left.roll(_SHIFT, -1)[..., :width], alpha=0.3)
+    if mixed.shape[-1] == width:
+        return mixed.contiguous()
+    count, rest = divmod(width, mixed.shape[-1])
+    return torch.cat([*[mixed] * count, mixed[..., :rest]], dim=-1)
 
 
 def random_ids(vocab_size: int, num_rows: int, length: int, seed: int = 0) -> Tensor:
@@ -164,6 +176,38 @@ def observing(root: nn.Module) -> Iterator[Observation]:
             stack.enter_context(module.register_forward_hook(leave))
         stack.enter_context(StandIns(watch))
         yield found
+
+
+BlockRunner = Callable[[nn.Module, Callable[[], Any], list[Tensor]], Any]
+"""Gets a block, a function that calls it, and the tensors among its arguments; returns the block's result."""
+
+
+@contextlib.contextmanager
+def running_blocks(blocks: Sequence[nn.Module], runner: BlockRunner) -> Iterator[None]:
+    """Send the calls of some blocks through a function for a while."""
+
+    def call(block: nn.Module, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        inputs = [each for each in (*args, *kwargs.values()) if isinstance(each, Tensor)]
+        return runner(block, functools.partial(forward, *args, **kwargs), inputs)
+
+    with contextlib.ExitStack() as stack:
+        for block in set(blocks):
+            vars(block)["forward"] = functools.partial(call, block, block.forward)
+            stack.callback(vars(block).pop, "forward")
+        yield
+
+
+def describe_block(block: nn.Module) -> tuple[object, ...]:
+    """Return a key that is equal for blocks of the same classes, shapes, switches and named options."""
+    shapes = [(name, value.shape) for name, value in block.named_parameters()]
+    values = ((name, value) for module in block.modules() for name, value in vars(module).items())
+    options = [(name, value) for name, value in values if value is None or isinstance(value, bool | str)]
+    return *map(type, block.modules()), *shapes, *options
+
+
+def on_cpu() -> contextlib.AbstractContextManager[Any]:
+    """Make the CPU the default device. That slows every call of torch, so it is done only if needed."""
+    return contextlib.nullcontext() if torch.empty(0).is_cpu else torch.device("cpu")
 
 
 def without_saving() -> contextlib.AbstractContextManager[Any]:

@@ -96,9 +96,11 @@ def name_tensors(module: nn.Module) -> dict[str, list[TensorPlace]]:
     groups: dict[object, list[TensorPlace]] = defaultdict(list)
     for place in list_places(root):
         if place.owner is ends.head and place.attribute == "weight":
-            groups[HEAD].append(place)
+            groups[HEAD].insert(0, place)
+        elif place.value is ends.embed.weight:
+            groups[EMBED].append(place)
         elif place.is_stored:
-            groups[EMBED if place.value is ends.embed.weight else id(place.value)].append(place)
+            groups[HEAD if place.value is ends.head.weight else id(place.value)].append(place)
     named = {_name(key, places, prefixes): places for key, places in groups.items()}
     return dict(sorted(named.items(), key=lambda item: _unit_order(item[0])))
 

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from tokenmill.errors import TokenmillError
+from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.internals import require_internal
 from tokenmill.models.layers.sizes import ForwardCosts, ParameterShard
 from tokenmill.models.parameters import exact_names
@@ -27,7 +27,14 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.attention import PassAttention
 from tokenmill.models.whole.kinds import OUTSIDE_BLOCKS, arguments_of
-from tokenmill.models.whole.stand_ins import StandIns, factors_of, plain_options
+from tokenmill.models.whole.stand_ins import (
+    StandIns,
+    describe_block,
+    factors_of,
+    on_cpu,
+    plain_options,
+    running_blocks,
+)
 from tokenmill.models.whole.tensors import blocks_of
 from tokenmill.models.whole.trial import ModelTrial
 from tokenmill.parallel.layout import Layout
@@ -38,6 +45,8 @@ _DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
 _STRIDE = 256
 """Distance of the traced lengths; recurrent layers pad to chunks that divide it."""
 _CPU_STRIDE = 32
+_MAX_OPERATIONS = 3000
+"""Of one block in a trace without values."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -160,7 +169,7 @@ def _trace_lengths(config: TransformerConfig, value_bytes: int) -> tuple[int, li
     if config.transformers is not None:
         ways = [each for way in ways for each in (way._replace(skips_repeats=True), way)]
     dtypes = dict.fromkeys([_DTYPES[value_bytes], torch.float32])  # the trial warns if bfloat16 fails
-    with torch.device("cpu"), warnings.catch_warnings(action="ignore"), _without_logs():
+    with on_cpu(), warnings.catch_warnings(action="ignore"), _without_logs():
         for dtype, way in itertools.product(dtypes, ways):
             shortened = way._replace(stride=min(way.stride, limit))
             with contextlib.suppress(TokenmillError):
@@ -187,7 +196,7 @@ def _trace_thrice(config: TransformerConfig, dtype: torch.dtype, way: _Way) -> l
     for length in (way.stride, 2 * way.stride, 3 * way.stride):
         ids = trial.draw_ids(1).repeat(1, 3 * way.stride)[:, :length]
         with contextlib.nullcontext() if way.has_values else fake_mode(allow_non_fake_inputs=True):
-            traces.append(_Tracer(trial, skips_repeats=way.skips_repeats).run(ids))
+            traces.append(_Tracer(trial, way).run(ids))
     return traces
 
 
@@ -218,9 +227,11 @@ class _WithFusedAttention(TorchFunctionMode):
 class _Tracer:
     """Adds up the costs of one forward pass, by the block that is running."""
 
-    def __init__(self, trial: ModelTrial, *, skips_repeats: bool) -> None:
+    def __init__(self, trial: ModelTrial, way: _Way) -> None:
         self._trial = trial
-        self._skips_repeats = skips_repeats
+        self._way = way
+        self._blocks = blocks_of(trial.module)
+        self._num_operations = 0
         self._costs: dict[int, _Costs] = defaultdict(_Costs)
         self._now = self._costs[OUTSIDE_BLOCKS]
         self._traced: dict[object, list[tuple[_Costs, Any]]] = defaultdict(list)
@@ -229,32 +240,28 @@ class _Tracer:
         self._counted = {value.untyped_storage() for value in tensors}
 
     def run(self, ids: Tensor) -> Mapping[int, _Costs]:
-        blocks = blocks_of(self._trial.module)
         with contextlib.ExitStack() as stack:
-            for block in set(blocks):
-                vars(block)["forward"] = functools.partial(
-                    self._run_block, blocks.index(block), block, block.forward
-                )
-                stack.callback(vars(block).pop, "forward")
+            stack.enter_context(running_blocks(self._blocks, self._run_block))
             stack.enter_context(torch.autograd.graph.saved_tensors_hooks(self._keep, lambda nothing: nothing))
             with torch.enable_grad(), _WithFusedAttention(self._attend), StandIns(self._watch):
                 self._trial.call(ids, attend=PassAttention((self._attend, self._attend)))
         return self._costs
 
-    def _run_block(self, layer: int, block: nn.Module, forward: Any, /, *args: Any, **kwargs: Any) -> Any:
-        inputs = [each for each in (*args, *kwargs.values()) if isinstance(each, Tensor)]
-        shapes = [(name, value.shape) for name, value in block.named_parameters()]
-        alike = self._traced[type(block), *shapes, *(each.shape for each in inputs)]
+    def _run_block(self, block: nn.Module, run: Callable[[], Any], inputs: list[Tensor]) -> Any:
+        alike = self._traced[*describe_block(block), *(each.shape for each in inputs)]
+        self._num_operations = 0
         outer = self._now
         self._now = _Costs(inputs=max((each.nbytes for each in inputs if each.requires_grad), default=0))
-        if self._skips_repeats and len(alike) > 1:  # the first one also saves what all share, such as RoPE
+        if (
+            self._way.skips_repeats and len(alike) > 1
+        ):  # the first one also saves what all share, such as RoPE
             costs, earlier = alike[1]
             result = earlier.clone() if isinstance(earlier, Tensor) else earlier
         else:
-            result = forward(*args, **kwargs)
+            result = run()
             costs = self._now
             alike.append((costs, result))
-        self._costs[layer].add(costs)
+        self._costs[self._blocks.index(block)].add(costs)
         self._now = outer
         return result
 
@@ -267,6 +274,9 @@ class _Tracer:
             self._now.saved += storage.nbytes()
 
     def _watch(self, name: str, args: Any, result: Any) -> None:
+        self._num_operations += 1
+        if self._num_operations > _MAX_OPERATIONS and not self._way.has_values:
+            raise ConfigError("a block loops over its tokens, which would take minutes at these lengths")
         if not isinstance(result, Tensor):
             return
         self._now.largest = max(self._now.largest, result.numel())
@@ -292,7 +302,7 @@ def list_cached_heads(config: TransformerConfig) -> tuple[tuple[int, int], ...]:
     """Return the KV heads and their width, for each layer of a model's paged KV cache."""
     if config.recurrent is not None:
         return ()
-    with torch.device("cpu"), torch.no_grad():
+    with on_cpu(), torch.no_grad():
         trial = ModelTrial(config, 0)
         ids = trial.draw_ids(1)
         options = plain_options(ids, config.sliding_window)
@@ -304,7 +314,7 @@ def list_cached_heads(config: TransformerConfig) -> tuple[tuple[int, int], ...]:
 @torch.inference_mode(mode=False)
 def count_state(config: TransformerConfig) -> tuple[int, int]:
     """Count the values that a model keeps for any sequence, and those for each of its tokens."""
-    with torch.device("cpu"), torch.no_grad():
+    with on_cpu(), torch.no_grad():
         trial = ModelTrial(config, 0)
         if config.recurrent is None or "state" not in arguments_of(type(trial.module)):
             return 0, 0

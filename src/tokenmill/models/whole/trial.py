@@ -4,6 +4,7 @@ They find the mistakes that would otherwise give a wrong model in silence. A mod
 result for every microbatch size, with FSDP and with recomputation, and when it is decoded.
 """
 
+import contextlib
 import functools
 import re
 from collections.abc import Callable, Iterator, Mapping
@@ -11,6 +12,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.function import BackwardCFunction
 from torch.utils.checkpoint import checkpoint
 
 from tokenmill.errors import ConfigError, TokenmillError
@@ -25,10 +27,15 @@ from tokenmill.models.whole.stand_ins import (
     MAX_REAL_VALUES,
     Observation,
     StandIns,
+    describe_block,
     fill_stand_ins,
+    is_stand_in,
     observing,
+    on_cpu,
     plain_options,
     random_ids,
+    running_blocks,
+    shorten_chunks,
     without_saving,
 )
 from tokenmill.models.whole.tensors import blocks_of, name_tensors, root_of
@@ -37,6 +44,7 @@ __all__: list[str] = []
 
 MAX_TRIAL_LEN = 512
 _MIN_TRIAL_LEN = 12
+_MAX_SHORT_LEN = 16
 _TOLERANCE = 2e-4
 """Relative difference of a token's state that other shapes of matmuls explain, in float32."""
 _LEAK_TOLERANCE = 1e-5
@@ -68,8 +76,38 @@ class ModelTrial:
         self._length = min(
             max(length, _MIN_TRIAL_LEN), config.learned_positions or MAX_TRIAL_LEN, MAX_TRIAL_LEN
         )
+        self._nodes: set[Any] = set()
         self.module = self._kind.build_whole(config).eval()
         fill_stand_ins(root_of(self.module), dtype)
+        if self._length < _MAX_SHORT_LEN:
+            shorten_chunks(self.module)
+        self._kinds: dict[nn.Module, object] = {}
+
+    def skip_repeats(self) -> None:
+        """From now on run only the first block of each kind, unless later blocks need what others leave.
+
+        A deep model would otherwise take minutes. ``observe`` still runs every block.
+        """
+        blocks = blocks_of(self.module)
+        keys = list(map(describe_block, blocks))
+        self._kinds = {block: keys.index(key) for block, key in zip(blocks, keys, strict=True)}
+        try:
+            self.run(self.draw_ids(1)[:, :2])
+        except ConfigError:
+            self._kinds = {}
+
+    def _skipping(self) -> contextlib.AbstractContextManager[None]:
+        results: dict[object, Any] = {}
+
+        def run_block(block: nn.Module, run: Callable[[], Any], inputs: list[Tensor]) -> Any:
+            earlier = results.get(self._kinds[block])
+            parts = earlier if isinstance(earlier, tuple) else (earlier,)
+            if not inputs or not isinstance(parts[0], Tensor) or parts[0].shape != inputs[0].shape:
+                results[self._kinds[block]] = run()
+                return results[self._kinds[block]]
+            return (inputs[0], *parts[1:]) if isinstance(earlier, tuple) else inputs[0]
+
+        return running_blocks(list(self._kinds), run_block)
 
     def draw_ids(self, num_rows: int, seed: int = 0) -> Tensor:
         """Return random texts of the trial's length."""
@@ -87,8 +125,12 @@ class ModelTrial:
 
     def run(self, ids: Tensor, **options: Any) -> Tensor:
         """Return the hidden states of some texts."""
-        with StandIns(), without_saving():
-            return self.call(ids, **options)[0].detach()
+        return self._run_with_losses(ids, **options)[0]
+
+    def _run_with_losses(self, ids: Tensor, **options: Any) -> tuple[Tensor, Mapping[str, Tensor]]:
+        with StandIns(), without_saving(), self._skipping():
+            hidden, losses = self.call(ids, **options)
+        return hidden.detach(), {name: value.detach() for name, value in losses.items()}
 
     def refuse(self, what: str, fix: str, got: str = "") -> ConfigError:
         """Return the error for a mistake of the model."""
@@ -148,15 +190,14 @@ class ModelTrial:
 
     def _ignores_neighbours(self, seed: int) -> bool:
         ids = self.draw_ids(2, seed)
-        with StandIns(), without_saving():
-            hidden, losses = self.call(ids)
-            alone, own_losses = self.call(ids[1:])
+        hidden, losses = self._run_with_losses(ids)
+        alone, own_losses = self._run_with_losses(ids[1:])
         if losses.keys() != own_losses.keys():
             return False
         pairs = [(hidden, alone), *((losses[name], own_losses[name]) for name in losses)]
         short = self._length // 2 - 1
         pairs.append((hidden[:, :short], self.run(ids[1:, :short])))
-        return all(are_close(own.detach(), whole[1:].detach()) for whole, own in pairs)
+        return all(are_close(own, whole[1:]) for whole, own in pairs)
 
     def check_packing(self) -> None:
         """Check that tokens meet only in ``attend``, and that their places come from ``positions``."""
@@ -165,39 +206,54 @@ class ModelTrial:
             raise self.refuse("takes attend, but gives other results when texts are packed into a row", fix)
 
     def _packs(self, seed: int) -> bool:
-        """Interleave the tokens of two texts, which also is what a batch of decoded sequences looks like."""
+        """Put two texts into one row token by token, as decoding does, and into another one after another."""
         ids = self.draw_ids(2, seed)
         places = torch.arange(ids.numel())
-        distances = (places[:, None] - places) // 2
-        mask = (places[:, None] % 2 == places % 2) & (distances >= 0)
+        order = torch.stack([places.view(2, -1).t().flatten(), places])
+        texts = order // self._length
+        positions = order % self._length
+        distances = (positions[:, :, None] - positions[:, None])[:, None]
+        mask = (texts[:, :, None] == texts[:, None])[:, None] & (distances >= 0)
         windowed = mask & (distances < (self._config.sliding_window or self._length))
         full, local = (functools.partial(attention, mask=each) for each in (mask, windowed))
-        found = self.run(
-            ids.t().reshape(1, -1), positions=places[None] // 2, attend=PassAttention((full, local))
-        )
-        return are_close(found.view(-1, 2, found.shape[-1]).transpose(0, 1), self.run(ids))
+        found = self.run(ids.flatten()[order], positions=positions, attend=PassAttention((full, local)))
+        return are_close(found, self.run(ids).flatten(0, 1)[order])
 
     @torch.no_grad()
     def check_state(self) -> None:
         """Check that a sequence that is continued piece by piece gives the results of the whole."""
         if not self._holds(self._continues):
-            fix = "put new tensors into state for all that the next call needs; or remove the argument state"
+            fix = "put all that the next call needs into state, and change none of it in place"
             raise self.refuse("gives other results with state than without", fix)
 
     def _continues(self, seed: int) -> bool:
         ids = self.draw_ids(1, seed)
+        expected = self.run(ids)
         for ends in (
             (1, 2, 3),
             (self._length - 6, self._length - 3, *range(self._length - 2, self._length + 1)),
         ):
             state: dict[str, Any] = {}
-            pieces = [
-                self.run(ids[:, start:end], positions=torch.arange(start, end)[None], state=state)
-                for start, end in zip((0, *ends), ends, strict=False)
-            ]
-            if not are_close(torch.cat(pieces, dim=1), self.run(ids)[:, : ends[-1]]):
-                return False
+            for start, end in zip((0, *ends), ends, strict=False):
+                positions = torch.arange(start, end)[None]
+                if isinstance(self._kind, OwnModule):  # a fork of the sequence has the same tensors
+                    self.run(ids[:, start:end], positions=positions, state=dict(state))
+                if not are_close(
+                    self.run(ids[:, start:end], positions=positions, state=state), expected[:, start:end]
+                ):
+                    return False
         return True
+
+    def check_backward(self) -> None:
+        """After ``check_blocks``, try the backward pass of a model that has written its own."""
+        if not any(isinstance(node, BackwardCFunction) for node in self._nodes):
+            return
+        small = [each for each in self.module.parameters() if each.requires_grad and not is_stand_in(each)]
+        try:
+            with torch.enable_grad(), StandIns():
+                torch.autograd.grad(self.call(self.draw_ids(1))[0].sum(), small, allow_unused=True)
+        except (AssertionError, RuntimeError) as error:
+            raise self.refuse("fails in its backward pass", "", str(error)[:200]) from error
 
     def observe(self) -> tuple[Observation, set[Any]]:
         """Return what a pass uses, and the autograd nodes on which its results depend."""
@@ -213,7 +269,7 @@ class ModelTrial:
 
     def check_blocks(self) -> None:
         """Check that a block's parameters are read only while it is called, which is when FSDP has them."""
-        seen, _ = self.observe()
+        seen, self._nodes = self.observe()
         blocks = blocks_of(self.module)
         if not any(block in seen.outputs for block in blocks):
             raise self.refuse("calls none of its layers", "call each block as in x = block(x)")
@@ -317,7 +373,7 @@ def find_adaptable(config: TransformerConfig) -> frozenset[str]:
     That is not so if the model reads a layer's weight without calling it, or if no gradient reaches it.
     Routers are left out, and so is the projection after a state space layer, which PEFT refuses.
     """
-    with torch.device("cpu"):
+    with on_cpu():
         trial = ModelTrial(config, _MIN_TRIAL_LEN)
         seen, nodes = trial.observe()
     found: dict[str, bool] = {}

@@ -17,7 +17,7 @@ from torch import Tensor
 from tokenmill import checkpoint
 from tokenmill.checkpoint import Checkpoint, State
 from tokenmill.checkpoint_index import CONTEXT_KEY, LAYER_CODE_KEY, NEW_TOKENS_KEY, ORIGIN_KEY
-from tokenmill.errors import IdentityError
+from tokenmill.errors import ConfigError, IdentityError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -29,7 +29,8 @@ from tokenmill.executors.planning.estimate import (
 )
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY, shapes_of
-from tokenmill.models.origins import check_model_inputs, model_at
+from tokenmill.models.origins import check_model_inputs, config_at, model_at
+from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import GrownTokenizer, NewTokens, add_tokens, show_tokens
@@ -66,6 +67,7 @@ def grow_model(
             fix="give the model's own tokenizer, and every token that it lacks in new_tokens",
         )
     vocab_size = max(sizes.vocab_size, grown.tokenizer.vocab_size)
+    _check_whole(sizes)
     extra = {key: value for key, value in source.state.extra.items() if key in _KEPT_KEYS}
     extra["tokenizer_sha256"] = grown.tokenizer.sha256
     extra[NEW_TOKENS_KEY] = [*source.state.extra.get(NEW_TOKENS_KEY, ()), *_describe_tokens(grown)]
@@ -87,6 +89,24 @@ def _find_tables(sizes: TransformerConfig) -> set[str]:
     untied = replace(sizes, tied_embeddings=False)
     larger = shapes_of(replace(untied, vocab_size=sizes.vocab_size + 1))
     return {f"model.{name}" for name, shape in shapes_of(untied).items() if shape != larger[name]}
+
+
+def _check_whole(sizes: TransformerConfig) -> None:
+    """Refuse a whole model unless its tables by token are floats that have exactly the vocabulary's rows."""
+    if sizes.whole is None:
+        return
+    with torch.device("meta"):
+        tensors = Transformer(replace(sizes, tied_embeddings=False)).state_dict()
+    growing = _find_tables(sizes)
+    for name, value in tensors.items():
+        is_table = len(value) == sizes.vocab_size
+        if (f"model.{name}" in growing) != is_table or (is_table and not value.is_floating_point()):
+            raise ConfigError(
+                f"{sizes.whole.title} has a table by token to which tokenmill cannot add rows",
+                where="new_tokens",
+                got=f"{name} {list(value.shape)}",
+                fix="leave out new_tokens, and use tokens that the tokenizer has in reserve",
+            )
 
 
 def _grow_weights(
@@ -128,6 +148,8 @@ def _plan_tokenizer(config: NewTokens, request: EstimateRequest) -> GrownTokeniz
 
 def _check(config: NewTokens, request: EstimateRequest) -> Findings:
     check_model_inputs(config, request)
+    if (sizes := config_at(request.origins.get("checkpoint"))) is not None:
+        _check_whole(sizes)
     grown = _plan_tokenizer(config, request)
     return Findings(warnings=grown.warnings if grown else ())
 

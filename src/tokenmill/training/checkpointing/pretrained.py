@@ -161,10 +161,10 @@ def run_import(config: ModelImportConfig, task: Task) -> None:
 
 
 def import_model(
-    pieces: Sequence[Piece], folder: str, tokenizer: Tokenizer | None = None
+    pieces: Sequence[Piece], folder: str, tokenizer: Tokenizer | None = None, implementation: str = "auto"
 ) -> tuple[Checkpoint, Tokenizer | None]:
     """Write an external model as a checkpoint, outside a job; raises what ``run_import`` raises."""
-    config, (model, tokenizer) = ModelImportConfig(), _open_pieces(pieces, tokenizer)
+    config, (model, tokenizer) = ModelImportConfig(), _open_pieces(pieces, tokenizer, implementation)
     return write_checkpoint(folder, *_imported(model, tokenizer, config.dtype), config.shard_bytes), tokenizer
 
 

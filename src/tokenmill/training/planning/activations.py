@@ -67,8 +67,7 @@ def _traced_block_bytes(
     costs = TracedBlock(layer=layer).measure_load(config, load)
     if recompute == "none":
         return BlockBytes(kept=costs.saved, again=0)
-    kept = costs.inputs + (costs.products if recompute == "selective" else 0)
-    return BlockBytes(kept=kept, again=costs.saved)
+    return BlockBytes(kept=costs.inputs, again=costs.saved)
 
 
 def _recomputed_in_parts(

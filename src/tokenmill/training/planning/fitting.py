@@ -54,7 +54,7 @@ def fitted(layout: TrainingLayout, limit_bytes: float) -> TrainingLayout:
     if not layout.is_gpu or limit_bytes <= 0:
         return layout
     sizes: dict[ParallelConfig, int] = {}
-    for parallel in _choices(layout.parallel):
+    for parallel in _choices(layout):
         sizes[parallel] = worst(memory_of(replace(layout, parallel=parallel))).memory.total
         if sizes[parallel] <= MAX_SHARE * limit_bytes:
             break
@@ -65,7 +65,7 @@ def fitted(layout: TrainingLayout, limit_bytes: float) -> TrainingLayout:
     options = [chosen]
     if chosen.parallel.recompute == "full" and layout.parallel.pp == 1:
         # The most sharding may spare many blocks a second pass. A pipeline would gather too often.
-        options.append(replace(layout, parallel=_choices(layout.parallel)[-1]))
+        options.append(replace(layout, parallel=_choices(layout)[-1]))
     partial = (_with_fewest_layers(each, MAX_SHARE * limit_bytes) for each in options)
     return min(partial, key=lambda each: each.parallel.recompute_layers or layout.model.num_layers)
 
@@ -81,8 +81,9 @@ def _with_fewest_layers(layout: TrainingLayout, max_bytes: float) -> TrainingLay
     return [*partial, layout][first]
 
 
-def _choices(asked: ParallelConfig) -> list[ParallelConfig]:
+def _choices(layout: TrainingLayout) -> list[ParallelConfig]:
     """Return the options with each choice in place of ``auto``, cheapest first; what is set stays."""
+    asked = layout.parallel
     choices = [asked]
     for sharding, recompute in _CHOICES:
         parallel = asked
@@ -90,6 +91,6 @@ def _choices(asked: ParallelConfig) -> list[ParallelConfig]:
             parallel = replace(parallel, sharding=sharding)
         if asked.recompute == "auto" and recompute != "none":
             parallel = replace(parallel, recompute=recompute)
-        if not (parallel.compile and parallel.recompute == "selective"):
+        if parallel.recompute != "selective" or not (parallel.compile or layout.model.is_whole):
             choices.append(parallel)
     return list(dict.fromkeys(choices))

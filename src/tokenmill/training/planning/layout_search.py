@@ -155,7 +155,7 @@ def candidates(asked: TrainingLayout, hardware: Hardware, most_bytes: float) -> 
 def _variants(layout: TrainingLayout, sizes: Iterable[int]) -> Iterator[TrainingLayout]:
     """Yield the layout with every valid microbatch size and recomputation mode."""
     parallel = layout.parallel
-    recomputes = ("none", "full") if parallel.compile else _RECOMPUTES
+    recomputes = ("none", "full") if parallel.compile or layout.model.is_whole else _RECOMPUTES
     for size in sizes:
         count, rest = divmod(layout.batch_size, size * layout.mesh.dp)
         is_uneven = parallel.pipeline == "interleaved" and count % parallel.pp
