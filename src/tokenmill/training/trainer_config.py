@@ -40,6 +40,7 @@ _PLACEMENT = (
     "triton",
     "plain",
     "check_first_step",
+    "check_causality",
     "num_threads",
     "num_workers",
     "gang_timeout_seconds",
@@ -194,6 +195,9 @@ class TrainerConfig:
     """Plain mode: only stock operators of torch and no overlap, to rule out a fault of a fast path."""
     check_first_step: bool = added(True)
     """On a GPU, first compare a microbatch with plain mode, and turn off a fast path that disagrees."""
+    check_causality: bool = added(True)
+    """With each held-out loss, check that a model with custom code or of transformers does not read later
+    tokens. A training in which this is changed continues from its last checkpoint."""
     triton: bool = added(True)
     """Use tokenmill's Triton kernels on a GPU; false: torch's operations, which take more time and memory."""
     num_threads: int = 1

@@ -1,5 +1,6 @@
 """Causality of a model in training, and the mode in which its held-out loss is measured."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -41,6 +42,15 @@ def test_a_leak_that_only_training_opens_ends_it(names, tmp_path, inputs):
         train(tmp_path, {name: inputs[name] for name in names}, OPENING)
 
 
+def test_a_training_continues_without_the_check_as_its_error_says(tmp_path, inputs, caplog):
+    with pytest.raises(ConfigError, match=r"config\.check_causality=false"):
+        train(tmp_path, inputs, OPENING)
+    with caplog.at_level("INFO"):
+        caplog.clear()
+        train(tmp_path, inputs, OPENING, check_causality=False)
+    assert re.findall(r"step +(\d)/4", caplog.text) == ["3", "4"]
+
+
 def test_a_leak_is_found_in_bfloat16(tmp_path, inputs):
     with pytest.raises(ConfigError, match="reads later tokens"):
         train(tmp_path, inputs, OPENING, dtype="bfloat16", num_steps=30, heldout_every_steps=30)
@@ -52,10 +62,11 @@ def test_experts_in_bfloat16_raise_no_alarm(capacity, tmp_path, inputs):
     train(tmp_path, inputs, replace(SOUND, experts=experts), dtype="bfloat16", heldout_every_steps=1)
 
 
-def test_rounding_that_depends_on_later_tokens_raises_no_alarm(tmp_path, inputs):
+@pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
+def test_rounding_that_depends_on_later_tokens_raises_no_alarm(dtype, tmp_path, inputs):
     """A CPU rounds each token alike whatever follows, so the layer adds such errors; the batch is tiny."""
     model = replace(MODEL, num_layers=1, feed_forward={"kind": "tricky_layers.Rounding"})
-    train(tmp_path, inputs, model, dtype="bfloat16", num_steps=30, heldout_every_steps=1, microbatch_size=4)
+    train(tmp_path, inputs, model, dtype=dtype, num_steps=30, heldout_every_steps=1, microbatch_size=4)
 
 
 def test_a_sound_model_takes_one_probe_and_a_built_in_one_none(tmp_path, inputs, monkeypatch):

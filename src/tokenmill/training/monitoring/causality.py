@@ -4,10 +4,11 @@ A probe cuts a few sequences at random places, and measures the loss of the last
 twice: with the true tokens after the cut, and with others. In a causal model both are equal, mostly in every
 bit, and then the first probe ends the check.
 
-Rounding may depend on later tokens, as when they change the shapes of the experts' matmuls, and in bfloat16
-that may send a token to another expert. But rounding lowers the loss as often as it raises it, while a model
-that has learned to read ahead gets worse without the true tokens. So probes go on as in a sequential sign
-test: each one that shows a leak adds to a score, and each other one takes from it.
+Rounding may depend on later tokens, as in an FFT or when they change the shapes of the experts' matmuls. In
+any dtype a discrete choice may amplify it, such as that of an expert or of a quantized value. But rounding
+lowers the loss as often as it raises it, while a model that has learned to read ahead gets worse without the
+true tokens. So probes go on as in a sequential sign test: each one that shows a leak adds to a score, and
+each other one takes from it.
 """
 
 from dataclasses import replace
@@ -29,10 +30,10 @@ _MIN_SEQUENCES = 4
 """Sequences of a probe over all ranks; a leak within chunks shows only at some cuts."""
 _NUM_COUNTED = 8
 """Positions before a cut whose loss counts. They read all earlier ones, and more would only add rounding."""
-_MIN_CHANGE = 1e-5
+_MIN_RISE = 1e-5
 """Nats per token by which a loss must rise; float32 rounds some ten times finer."""
-_MIN_COARSE_CHANGE = 0.1
-"""Nats per token by which a loss must fall, if matmuls are less precise than float32."""
+_MIN_FALL = 0.1
+"""Nats per token by which a loss must fall; the smaller falls are what tells rounding from a leak."""
 _PENALTY = 3
 _LEAK_SCORE = 24
 """With that penalty, the tosses of a fair coin reach this score in fewer than one of a million checks."""
@@ -52,18 +53,17 @@ def check_causality(config: TrainerConfig, step: int, learner: Learner, loader: 
     """
     model = learner.model
     samples = learner.samples_of(step)
-    # The samples of a step that is left out may be unreadable.
-    if not has_custom_code(model.config) or learner.skipped.holds(step, samples):
+    if not config.check_causality or not has_custom_code(model.config):
         return
-    is_precise = model.dtype.itemsize >= torch.float32.itemsize and config.products == "exact"
-    min_fall = _MIN_CHANGE if is_precise else _MIN_COARSE_CHANGE
+    if learner.skipped.holds(step, samples):  # they may be unreadable
+        return
     score = 0
     changes = []
     for probe in range(_MAX_PROBES):
         batches = _read_batches(model, loader, samples, probe, config.microbatch_size)
         seed = (step * _MAX_PROBES + probe) * model.layout.dp.size + model.layout.dp.rank
         change = _measure_change(model, batches, torch.Generator().manual_seed(seed))
-        if change > _MIN_CHANGE or change < -min_fall:
+        if change > _MIN_RISE or change < -_MIN_FALL:
             score += 1
             changes.append(abs(change))
         else:
@@ -78,7 +78,8 @@ def check_causality(config: TrainerConfig, step: int, learner: Learner, loader: 
                 got=f"a change by {sum(changes) / len(changes):.3g} nats per token, "
                 f"in {len(changes)} of {probe + 1} probes",
                 fix="let a position read only itself and earlier ones, in every block and with any weights: "
-                "check masks, the padding of convolutions, and sums or top-k over the positions",
+                "check masks, the padding of convolutions, and sums or top-k over the positions. If this "
+                "is meant, continue without the check: --set jobs.JOB.config.check_causality=false",
             )
 
 
