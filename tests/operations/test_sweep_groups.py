@@ -117,3 +117,21 @@ def test_groups_with_missing_or_equal_results(results, mode, best, verdict):
 def test_only_an_override_of_results_takes_a_member_out_of_its_group():
     assert len(group_seeds(rows_of([1, 2], overrides=["resources.time_seconds=9"]), "min")) == 1
     assert len(group_seeds(rows_of([1, 2], overrides=["config.num_steps=9"]), "min")) == 2
+
+
+def test_evaluations_of_one_training_are_not_independent_samples():
+    trainings = [[1.0, 2.0], [3.0, 4.0]]
+    rows = [
+        row
+        | {"values": row["values"] | {"jobs.evaluate.config.seed": str(seed)}, "value": row["value"] + noise}
+        for row in rows_of(*trainings)
+        for seed, noise in enumerate([-0.01, 0, 0.01])
+    ]
+    first, second = group_seeds(rows, "min")
+    assert not first["is_best"]
+    assert first["stderr"] == pytest.approx(stats.sem(trainings[0]))
+    assert second["p_value"] == pytest.approx(stats.ttest_ind(*trainings, equal_var=False).pvalue)
+    for row in rows[3:6]:  # one training is left, with three evaluations
+        row.update(value=None, state="running")
+    first, second = group_seeds(rows, "min")
+    assert (first["stderr"], second["p_value"]) == (None, None)

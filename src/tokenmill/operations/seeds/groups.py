@@ -73,8 +73,6 @@ def describe_verdict(groups: Sequence[_Row]) -> str:
 
 def _summarise(group: Sequence[_Row], leader: Sequence[_Row]) -> dict[str, Any]:
     results = _list_results(group)
-    leading = _list_results(leader)
-    is_testable = group is not leader and min(len(results), len(leading)) > 1
     sizes = {row["num_parameters"] for row in group} - {None}
     return {
         "origin": group[0]["origin"],
@@ -85,11 +83,45 @@ def _summarise(group: Sequence[_Row], leader: Sequence[_Row]) -> dict[str, Any]:
         "num_seeds": len(results),
         "num_diverged": _count_diverged(group),
         "mean": float(statistics.mean(results)) if results else None,
-        "stderr": standard_error(results),
+        "stderr": _estimate_stderr(group),
         "num_parameters": sizes.pop() if len(sizes) == 1 else None,
-        "p_value": welch_p_value(leading, results) if is_testable else None,
+        "p_value": None if group is leader else _compute_p_value(leader, group),
         "is_best": False,
     }
+
+
+def _estimate_stderr(group: Sequence[_Row]) -> float | None:
+    """Return the largest standard error over the seed keys; None unless each has two seeds with results."""
+    errors = [standard_error(_average_by_seed(group, key)) for key in _list_seed_keys(group)]
+    known = [error for error in errors if error is not None]
+    return max(known) if known and len(known) == len(errors) else None
+
+
+def _compute_p_value(leader: Sequence[_Row], group: Sequence[_Row]) -> float | None:
+    """Return the largest p-value over the seed keys; None unless each has two seeds with results in both."""
+    keys = _list_seed_keys([*leader, *group])
+    pairs = [(_average_by_seed(leader, key), _average_by_seed(group, key)) for key in keys]
+    if any(len(means) < 2 for pair in pairs for means in pair):
+        return None
+    return max((welch_p_value(*pair) for pair in pairs), default=None)
+
+
+def _list_seed_keys(rows: Sequence[_Row]) -> list[str]:
+    """Return the seed keys that have several values in these rows."""
+    keys = filter(is_seed, rows[0]["values"])
+    return [key for key in keys if len({row["values"].get(key) for row in rows}) > 1]
+
+
+def _average_by_seed(group: Sequence[_Row], key: str) -> list[float]:
+    """Return the mean result for each value of one seed key.
+
+    Rows that share a seed are not independent samples: three evaluations of one training share its luck.
+    """
+    results: dict[str, list[float]] = {}
+    for row in group:
+        if row["value"] is not None:
+            results.setdefault(row["values"].get(key), []).append(row["value"])
+    return [statistics.mean(each) for each in results.values()]
 
 
 def _is_complete(group: _Row) -> bool:
