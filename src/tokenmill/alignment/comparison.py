@@ -35,6 +35,7 @@ from tokenmill.evaluation.uncertainty import t_critical_value
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import ports
+from tokenmill.training.parallel_model import evaluation_mode
 from tokenmill.values import added, check_range
 
 __all__ = ["ComparisonConfig", "run"]
@@ -139,7 +140,10 @@ class _Scorer:
         )
         examples = with_answers(self._prompts, sample(model, request, session.tokenizer))
         own = [sum(answer.logprobs) for example in examples for answer in example.answers]
-        reference = own if name == _START else [float(each.sum()) for each in self._start.outputs(examples)]
+        reference = own
+        if name != _START:
+            with evaluation_mode(self._start.chunks):  # as the answers were sampled
+                reference = [float(each.sum()) for each in self._start.outputs(examples)]
         rewards = self._rewards(examples)[0].flatten().tolist()
         for problem, count in sorted(self._rewards.counts.items()):
             session.task.log.warning("answers of %s: %d times %s", name, count, problem)

@@ -35,6 +35,7 @@ from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdent
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.training.compute_settings import collecting_together
 from tokenmill.training.monitoring.watch import WATCH_FIELDS, Watch
+from tokenmill.training.parallel_model import evaluation_mode
 from tokenmill.values import plain
 
 __all__ = ["Method", "Objective", "Offline", "train", "write_model"]
@@ -114,7 +115,9 @@ class Offline:
         """As ``Method.evaluate``."""
         if not (batch := self._heldout.spread(self._config.heldout_examples)):
             return {}
-        return self._model.run(*self._objective(self._model, batch), learn=False) | {"examples": len(batch)}
+        with evaluation_mode(self._model.chunks):
+            metrics = self._model.run(*self._objective(self._model, batch), learn=False)
+        return metrics | {"examples": len(batch)}
 
 
 def measure_work(batch: Sequence[Example]) -> int:

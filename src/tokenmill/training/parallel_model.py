@@ -370,7 +370,7 @@ class ParallelModel:
         """Summed loss as in ``backward``, in evaluation mode. All ranks must pass equally many batches."""
         schedule = forward_only(self._parallel.schedule(len(batches)))
         passes = [_ChunkForward(self, chunk, batches, 1) for chunk in self.chunks]
-        with _evaluation_mode(self.chunks):
+        with evaluation_mode(self.chunks):
             self.run_schedule(schedule, passes)
         return self._local_loss(passes)
 
@@ -443,7 +443,7 @@ class ParallelModel:
 
 
 @contextlib.contextmanager
-def _evaluation_mode(chunks: Sequence[nn.Module]) -> Iterator[None]:
+def evaluation_mode(chunks: Sequence[nn.Module]) -> Iterator[None]:
     """Call ``eval``, and then give each module its mode back: a frozen one may never be in training mode."""
     modes = {module: module.training for chunk in chunks for module in chunk.modules()}
     try:

@@ -11,7 +11,7 @@ from tokenmill.alignment.examples import SPLITS, Answer, Example
 from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.planning.work import PART_EXAMPLES, HeldModel, Sampled, Work
-from tokenmill.alignment.preferences.reference import rewrite, with_reference
+from tokenmill.alignment.preferences.reference import mode_of_split, rewrite, with_reference
 from tokenmill.alignment.reinforcement.rewards import (
     MODEL_INPUT,
     TOKENIZER_INPUT,
@@ -87,4 +87,5 @@ def run(config: ScoredSampling, task: Task) -> None:
 
         for split in SPLITS:
             prompts = session.examples(split, "prompts")
-            rewrite(session, prompts, split, "preferences", paired, added_tokens=config.max_new_tokens)
+            with mode_of_split(model, split):
+                rewrite(session, prompts, split, "preferences", paired, added_tokens=config.max_new_tokens)

@@ -23,6 +23,7 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.parallel.parts import divide
+from tokenmill.training.parallel_model import evaluation_mode
 
 __all__ = ["run"]
 
@@ -42,7 +43,15 @@ def run(config: ModelOptions, task: Task) -> None:
         splits = {split: session.examples(split, "preferences", "labelled") for split in SPLITS}
         model = session.model(Role())
         for split, examples in splits.items():
-            rewrite(session, examples, split, examples.kind, lambda batch, _: with_reference(model, batch))
+            with mode_of_split(model, split):
+                rewrite(
+                    session, examples, split, examples.kind, lambda batch, _: with_reference(model, batch)
+                )
+
+
+def mode_of_split(model: ExampleModel, split: str) -> contextlib.AbstractContextManager[None]:
+    """Put a reference into the mode in which a training runs a split, so that both begin alike."""
+    return evaluation_mode(model.chunks if split == "heldout" else ())
 
 
 def with_reference(model: ExampleModel, examples: Sequence[Example]) -> list[Example]:

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.loop import measure_work, train
+from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.reinforcement.experience import (
@@ -41,6 +42,7 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import ports, role
 from tokenmill.kernels.cpu.memory import release_freed_memory
+from tokenmill.training.parallel_model import evaluation_mode
 
 __all__ = ["run"]
 
@@ -145,7 +147,7 @@ class OnPolicy:
         rewards, means = self._reward(examples)
         found = {"reward": float(rewards.nanmean()), "examples": int(rewards.isfinite().sum())}
         if self._distills:
-            batch = self._experience(examples, torch.zeros_like(rewards), is_stale=False)
+            batch = self._experience(examples, torch.zeros_like(rewards), is_stale=False, is_heldout=True)
             kl = statistics.fmean(float(each.kl.sum()) for each in batch)
             return (found if means else {"examples": len(batch)}) | {"kl": kl}
         return found
@@ -301,21 +303,25 @@ class OnPolicy:
         return is_kept
 
     def _experience(
-        self, examples: Sequence[Example], rewards_pk: Tensor, *, is_stale: bool
+        self, examples: Sequence[Example], rewards_pk: Tensor, *, is_stale: bool, is_heldout: bool = False
     ) -> list[Experience]:
+        def score(model: ExampleModel) -> list[Tensor]:
+            with evaluation_mode(model.chunks if is_heldout else ()):
+                return model.outputs(examples)
+
         # Decoding rounds otherwise than training. The log-probabilities of vLLM only give importance weights.
         is_rounded = self._session.options.dtype == "bfloat16" and not is_stale
         if is_rounded or self._config.rollouts.sampler == "vllm":
-            old = self._policy.outputs(examples)
+            old = score(self._policy)
         else:
             old = [rewards_pk.new_tensor(answer.logprobs) for each in examples for answer in each.answers]
         reference, values = old, [torch.zeros_like(each) for each in old]
         if self._config.beta or self._distills:
             model = self._reference or self._policy
             with model.loaded() if self._reference else model.without_adapters():
-                reference = model.outputs(examples)
+                reference = score(model)
         if self._config.has_values:
-            values = self.updaters[1].model.outputs(examples)
+            values = score(self.updaters[1].model)
         return list(map(Experience, rewards_pk.flatten().tolist(), old, reference, values))
 
     def _describe(

@@ -39,6 +39,7 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.prompts import conversation_ids, prompt_ids
 from tokenmill.tokens.special import CONFIG_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.parallel_model import evaluation_mode
 
 __all__ = [
     "MODEL_INPUT",
@@ -360,7 +361,8 @@ class Rewards:
                     )
                     for each, ids in zip(samples, prompts, strict=True)
                 ]
-            return [float(each) for each in self._model.outputs(ended)]
+            with evaluation_mode(self._model.chunks):
+                return [float(each) for each in self._model.outputs(ended)]
         first, end = (
             len(examples[0].answers) * n for n in divide(len(examples), everyone.size, everyone.rank)
         )

@@ -1,0 +1,27 @@
+"""Alignment jobs learn in training mode, and measure held-out examples in evaluation mode."""
+
+import pytest
+from lib.alignment_jobs import ROWS, metrics_of, run_job, write_model, write_rows
+
+from tokenmill.models.transformer import Transformer
+
+
+def test_dpo_and_its_reference_run_each_split_in_the_same_mode(tmp_path, monkeypatch):
+    forward = Transformer.forward
+    modes = []
+
+    def halved_in_training(self, *arguments, **options):
+        modes.append(self.training)
+        return forward(self, *arguments, **options) * (0.5 if self.training else 1)
+
+    monkeypatch.setattr(Transformer, "forward", halved_in_training)
+    inputs = write_model(tmp_path)
+    rows = write_rows(tmp_path / "rows.jsonl", ROWS)
+    config = {"kind": "preferences", "chat_template": "plain", "heldout_share": 0.2}
+    inputs |= run_job("prepare", config, tmp_path / "examples", rows=rows, **inputs)
+    inputs |= run_job("reference", {"dtype": "float64"}, tmp_path / "reference", **inputs)
+    modes.clear()
+    config = {"dtype": "float64", "num_steps": 2, "heldout_every_steps": 1, "learning_rate": 1e-30}
+    for record in metrics_of(run_job("dpo", config | {"batch_size": 4}, tmp_path / "dpo", **inputs)):
+        assert (record["margin"], record["heldout_margin"]) == pytest.approx((0, 0), abs=1e-9)
+    assert modes == [True, False, True, False]
