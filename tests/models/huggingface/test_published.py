@@ -85,10 +85,13 @@ def test_import_and_export_keep_the_logits_and_the_family(name, tmp_path):
     again = export(ours, tmp_path / "ours")
     assert again.config.model_type == ours.config.model_type == find_decoder_type(name)
     assert_same_logits(ours, again)
+    with torch.no_grad():  # the export has no dropout, although that may be the default of its family
+        assert torch.equal(again.train()(input_ids=IDS).logits, again(input_ids=IDS).logits)
 
 
 @pytest.mark.parametrize("name", [name for name in list_published() if name not in NATIVE])
-def test_transformers_runs_the_other_published_configs(name):
+def test_the_fixtures_of_the_other_families_are_valid(name):
+    """Runs only transformers, so that a failure of a test that uses these configs is not theirs."""
     with torch.no_grad():
         assert build_model(build_config(name, VOCAB_SIZE))(input_ids=IDS).logits.isfinite().all()
 

@@ -256,6 +256,7 @@ FAMILIES: Mapping[str, Family] = MappingProxyType(
         ),
         "gpt2": Family(
             architecture="GPT2LMHeadModel",
+            written={"attn_pdrop": 0.0, "embd_pdrop": 0.0, "resid_pdrop": 0.0},  # the defaults are not 0
             modules={
                 "ln_1": ("attention_norm",),
                 "attn.c_attn": _QKV,
@@ -361,6 +362,7 @@ FAMILIES: Mapping[str, Family] = MappingProxyType(
                 "mlp_bias": ("mlp_bias",),
             },
             defaults={"attention_bias": True, "head_dim": 128, "rms_norm_eps": 1e-6},
+            written={"attention_dropout": 0.0, "residual_dropout": 0.0},  # transformers' defaults are not 0
         ),
     }
 )
