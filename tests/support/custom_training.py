@@ -220,7 +220,17 @@ class BadLoss:
             raise KeyError("in the loss")
         wrong = {"mean": losses.mean(), "detached": losses.detach(), "positions": losses.cumsum(1)}
         wrong["rows"] = losses * (losses >= losses.median())
+        wrong["count"] = losses / outputs.is_valid.sum()
+        wrong["largest"] = losses / losses.max()
+        wrong["first"] = losses * (outputs.inputs > outputs.inputs[0])
         return wrong.get(self.fault, losses)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SeededMask:
+    def loss(self, outputs):
+        generator = torch.Generator().manual_seed(outputs.step)
+        return outputs.hidden.square().mean(-1) * torch.rand(outputs.labels.shape, generator=generator)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -268,6 +278,20 @@ class DirectEdit:
             weight.data = weight.data * 2
         else:
             weight.fill_(2)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Swap:
+    """Swaps two rows or columns, which keeps the norm and the sum."""
+
+    dim: int
+
+    def before_update(self, step, state):
+        weight = step.model.chunks[0].get_parameter("layers.0.mlp.up.weight").data.movedim(self.dim, 0)
+        weight[[0, 1]] = weight[[1, 0]]
+
+    def after_step(self, step, state):
+        pass
 
 
 @dataclass(frozen=True, kw_only=True)

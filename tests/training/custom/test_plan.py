@@ -7,13 +7,15 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
-from custom_training import config_of
+from custom_training import BadLoss, SeededMask, config_of
 from training_programs import MODEL, one_world
 from typer.testing import CliRunner
 
 from tokenmill.cli import app
+from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.job import Job
+from tokenmill.training.custom.losses import probe_loss
 from tokenmill.training.optimization.update import build_optimizer
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.parallel_model import ParallelModel
@@ -50,7 +52,10 @@ REFUSED = {
     r"wrong value for 'nesterov'.*boolean": optimizer("torch.optim.SGD", options={"nesterov": 1}),
     r"Invalid momentum": optimizer("torch.optim.SGD", options={"momentum": -1}),
     r"schedule.peak_learning_rate": optimizer("torch.optim.SGD", options={"lr": 1}),
-    r"adamw takes neither options": optimizer("adamw", options={"betas": [0.9, 0.9]}),
+    r"adamw does not take options": optimizer("adamw", options={"betas": [0.9, 0.9]}),
+    r"muon does not take group_options": optimizer("muon", group_options={"use_muon": True}),
+    r"unknown family 'mistrall'.*did you mean 'mistral'": {"model_changes": {"model_type": "mistrall"}},
+    r"unknown family 'lama'.*config.model.model_type": {"model": plain(MODEL) | {"model_type": "lama"}},
     r"several times": optimizer("torch.optim.LBFGS"),
     r"takes sparse": optimizer("torch.optim.SparseAdam"),
     r"jobs.train.config.optimizer.weight_decay=0": optimizer("torch.optim.Rprop"),
@@ -168,3 +173,20 @@ def test_the_plan_warns_of_options_of_attention_in_a_model_without_it(tmp_path, 
     result = plan(tmp_path, inputs, {"model": model})
     assert result.exit_code == 0, result.output
     assert "have no effect: sliding_window;" in " ".join(result.output.split())
+
+
+@pytest.mark.parametrize(("family", "warns"), [("mistral", False), ("qwen3", True)])
+def test_the_plan_warns_of_a_family_that_cannot_express_the_model(family, warns, tmp_path, inputs):
+    result = plan(tmp_path, inputs, {"model_changes": {"model_type": family}})
+    assert result.exit_code == 0, result.output
+    assert ("so an export will be a llama" in " ".join(result.output.split())) == warns
+
+
+def test_a_loss_may_draw_from_a_generator_that_the_step_seeds():
+    probe_loss(SeededMask(), MODEL, cp=1)
+
+
+@pytest.mark.parametrize("fault", ["count", "largest", "first"])
+def test_a_loss_that_reads_other_sequences_is_refused(fault):
+    with pytest.raises(ConfigError, match="combines the sequences"):
+        probe_loss(BadLoss(fault=fault), MODEL, cp=1)

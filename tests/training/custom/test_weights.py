@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 import torch
-from custom_training import config_of, plain_torch, train_with, unit_rows
+from custom_training import Swap, config_of, plain_torch, train_with, unit_rows
 from lib.ranks import pool, succeeded
 from torch.optim import swa_utils
 from training_programs import MODEL, one_world, task_for
@@ -180,6 +180,20 @@ def test_a_checkpoint_of_an_earlier_release_resumes(tmp_path, inputs):
     checkpoint.write_index(str(folder), opened.state, [checkpoint.write_shard(str(folder), 0, boxes)])
     run(tmp_path, inputs, values)
     assert_equal(weights(tmp_path), plain_torch(config_of(**values), inputs["tokens"]))
+
+
+@pytest.mark.parametrize("dim", [0, 1])
+def test_a_permutation_is_refused_with_the_line_of_its_method(dim, tmp_path, inputs):
+    values = {"callbacks": [{"kind": "custom_training.Swap", "dim": dim}], "dtype": "bfloat16"}
+    line = Swap.before_update.__code__.co_firstlineno
+    with pytest.raises(ConfigError, match=rf"up.weight directly[\s\S]*line {line}, step 1 "):
+        run(tmp_path, inputs, values)
+
+
+@pytest.mark.parametrize(("kind", "count"), [("schedulefree.AdamWScheduleFree", 1), ("adamw", 0)])
+def test_an_edit_that_misses_the_published_weights_is_warned_of_once(kind, count, tmp_path, inputs, caplog):
+    run(tmp_path, inputs, {"optimizer": {"kind": kind}, "callbacks": [{"kind": "custom_training.UnitRows"}]})
+    assert caplog.text.count("The edit does not hold") == count
 
 
 @pytest.mark.parametrize("how", ["filled", "assigned", "gathered"])

@@ -3,9 +3,10 @@
 gradients ──▶ before_update ──▶ update ──▶ after_step ──▶ metrics join the record, state joins the checkpoint
 """
 
+import functools
 import json
 import numbers
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -24,6 +25,7 @@ __all__ = ["Callbacks", "FinishedStep", "PendingStep"]
 
 _KEY = "callbacks"
 _Metrics = dict[str, float | None]
+_Refuse = Callable[..., ConfigError]
 
 
 class Callbacks:
@@ -67,12 +69,11 @@ class Callbacks:
     def _call(self, name: str, method: str, step: PendingStep | FinishedStep, guard: WeightGuard) -> _Metrics:
         callback = self._callbacks[name]
         during = f"step {step.number} on rank {step.rank}"
+        refuse = functools.partial(_refusal, callback, getattr(callback, method), during)
 
         def check_weights() -> None:
             if changed := guard.find_change():
-                raise _refusal(
-                    callback,
-                    during,
+                raise refuse(
                     f"changes {changed} directly, which master weights or sharding would undo",
                     fix="in after_step, call step.edit_weights(lambda name, values: NEW, names=PATTERN)",
                 )
@@ -90,9 +91,9 @@ class Callbacks:
         check_weights()
         if repr(vars(callback)) != attributes:
             fix = "keep what changes in the argument state"
-            raise _refusal(callback, during, "changes its fields, which a checkpoint would lose", fix=fix)
-        self._states[name] = _as_stored(callback, self._states[name], during)
-        return _numbers(callback, result, during)
+            raise refuse("changes its fields, which a checkpoint would lose", fix=fix)
+        self._states[name] = _as_stored(self._states[name], refuse)
+        return _numbers(result, refuse)
 
     def counters(self) -> dict[str, Any]:
         """Return the state for a checkpoint. A collective; raises ConfigError if ranks differ in it."""
@@ -104,6 +105,7 @@ class Callbacks:
             for name in (name for name in texts if theirs[name] != first[name]):
                 raise _refusal(
                     self._callbacks[name],
+                    type(self._callbacks[name]),
                     f"rank {rank}",
                     "has another state than on rank 0, whose state a checkpoint holds",
                     expected=first[name][:200],
@@ -119,14 +121,12 @@ class Callbacks:
         self._states = {name: json.loads(stored.get(name, "{}")) for name in self._callbacks}
 
 
-def _as_stored(callback: Callback, state: dict[str, Any], during: str) -> dict[str, Any]:
+def _as_stored(state: dict[str, Any], refuse: _Refuse) -> dict[str, Any]:
     """Return the state as a checkpoint would give it back, so that a resumed run sees no difference."""
     try:
         stored: dict[str, Any] = json.loads(json.dumps(state, sort_keys=True))
     except (TypeError, ValueError) as error:
-        raise _refusal(
-            callback,
-            during,
+        raise refuse(
             "has state that a checkpoint cannot hold",
             expected="numbers, text, lists and mappings",
             got=str(error),
@@ -135,7 +135,7 @@ def _as_stored(callback: Callback, state: dict[str, Any], during: str) -> dict[s
     return stored
 
 
-def _numbers(callback: Callback, result: Any, during: str) -> dict[str, float | None]:
+def _numbers(result: Any, refuse: _Refuse) -> dict[str, float | None]:
     def is_number(value: Any) -> bool:
         return isinstance(value, numbers.Real) or (isinstance(value, Tensor) and value.numel() == 1)
 
@@ -143,10 +143,11 @@ def _numbers(callback: Callback, result: Any, during: str) -> dict[str, float | 
         return {}
     if not (isinstance(result, Mapping) and all(map(is_number, result.values()))):
         expected = "a mapping from names to numbers, or None"
-        raise _refusal(callback, during, "returned no metrics", expected=expected, got=repr(result)[:200])
+        raise refuse("returned no metrics", expected=expected, got=repr(result)[:200])
     return {str(key): finite(float(value)) for key, value in result.items()}
 
 
-def _refusal(callback: Callback, during: str, what: str, **details: Any) -> ConfigError:
-    where = f"{source_of(getattr(callback, CALLBACK.method, type(callback)))}, {during}"
+def _refusal(callback: Callback, code: object, during: str, what: str, **details: Any) -> ConfigError:
+    """Make an error that points at ``code``: the method that ran, or the class if either may be at fault."""
+    where = f"{source_of(code)}, {during}"
     return ConfigError(f"the callback {name_of(callback)} {what}", where=where, **details)

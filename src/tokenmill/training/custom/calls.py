@@ -5,6 +5,7 @@ from typing import Any
 
 from tokenmill.executors.job import Task
 from tokenmill.training.custom.callbacks import Callbacks, FinishedStep, PendingStep
+from tokenmill.training.custom.steps import Edit
 from tokenmill.training.learner import Learner, StepResult
 
 __all__: list[str] = []
@@ -27,6 +28,7 @@ class CallbackCalls:
         self._learner = learner
         self._task = task
         self._is_logged = is_logged
+        self._has_edited = False
 
     def before_update(self, step: int, loss: float, learning_rate: float) -> None:
         """Call them while the model's buckets hold the gradients."""
@@ -37,10 +39,22 @@ class CallbackCalls:
         done = FinishedStep(
             **self._describe(step, result.loss, result.learning_rate),
             gradient_norm=result.gradient_norm,
-            editor=self._learner.weights.edit,
+            editor=self._edit,
         )
         with self._task.doing("callback", f"the callbacks after step {step}"):
             return self._callbacks.after(done)
+
+    def _edit(self, function: Edit, names: str) -> None:
+        if self._learner.optimizer.has_modes and not self._has_edited and self._task.rank == 0:
+            text = (
+                "edit_weights changes the weights that learn, but this optimizer measures and publishes "
+                "others, as a schedule-free one does. The edit does not hold in the held-out loss or in the "
+                "checkpoint's model; if it must, choose another optimizer.kind."
+            )
+            self._task.log.warning("%s", text)
+            self._task.report.note(f"Edited weights of {self._task.job.name}", text)
+        self._has_edited = True
+        self._learner.weights.edit(function, names)
 
     def _describe(self, step: int, loss: float, learning_rate: float) -> dict[str, Any]:
         return {

@@ -8,7 +8,7 @@ cross-entropy, so the gradient is the same in every layout.
 
 import functools
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
@@ -134,8 +134,8 @@ def probe_loss(loss: Loss, model: TransformerConfig, *, cp: int) -> LossCopies:
     """Try a loss on a few random tokens, and return what it keeps for the backward pass.
 
     Raises:
-        ConfigError: it fails, has a wrong shape, no gradient or state; or the size of a microbatch or ``cp``
-            would change its result.
+        ConfigError: it fails, has a wrong shape, no gradient or state; or the other sequences of a
+            microbatch or ``cp`` would change its result.
     """
     during = "in a trial on random tokens"
     attributes = repr(vars(loss))
@@ -152,10 +152,7 @@ def probe_loss(loss: Loss, model: TransformerConfig, *, cp: int) -> LossCopies:
             first = _call(loss, _random_outputs(model), during, is_trial=True)
         second = _call(loss, _random_outputs(model), during, is_trial=True)
         part = _call(loss, _random_outputs(model, slice(3, None)), during, is_trial=True) if cp > 1 else None
-        rows = [slice(row, row + 1) for row in range(len(first))]
-        combines_rows = getattr(loss, "combines_rows", False)
-        apart = [] if combines_rows else [_random_outputs(model, rows=each) for each in rows]
-        singles = [_call(loss, each, f"{during}, with one sequence", is_trial=True) for each in apart]
+        apart = first if getattr(loss, "combines_rows", False) else _call_among_others(loss, model, during)
     if not first.requires_grad:
         raise refuse("has no gradient", "compute it from outputs.logits or outputs.hidden, without detach()")
     if repr(vars(loss)) != attributes or not torch.allclose(first, second, rtol=0, atol=0, equal_nan=True):
@@ -163,7 +160,7 @@ def probe_loss(loss: Loss, model: TransformerConfig, *, cp: int) -> LossCopies:
             "keeps state or draws random numbers, which a checkpoint would lose",
             "let it depend on its options and outputs alone; outputs.step can seed a torch.Generator",
         )
-    if singles and not torch.allclose(first, torch.cat(singles), rtol=1e-4, atol=1e-5, equal_nan=True):
+    if not torch.allclose(first, apart, rtol=1e-4, atol=1e-5, equal_nan=True):
         raise refuse(
             "combines the sequences of a microbatch, so the training would depend on microbatch_size",
             "take means, ranks and thresholds within each sequence, with dim=1; or, if you fix "
@@ -184,11 +181,39 @@ def probe_loss(loss: Loss, model: TransformerConfig, *, cp: int) -> LossCopies:
     )
 
 
+def _call_among_others(loss: Loss, model: TransformerConfig, during: str) -> Tensor:
+    """Return the loss of each sequence of the trial in a microbatch whose other sequences are replaced.
+
+    The shape stays, since the numbers that a seeded generator draws for a sequence depend on it.
+    """
+    _call(loss, _random_outputs(model, rows=slice(1)), f"{during}, with one sequence", is_trial=True)
+    rows = range(_PROBE_SHAPE[0])
+    return torch.stack([_call(loss, _replace_others(model, row), during, is_trial=True)[row] for row in rows])
+
+
+def _replace_others(model: TransformerConfig, row: int) -> Outputs:
+    """Return the trial's outputs with other tokens, larger values and fewer labels in all rows but one."""
+    usual = _random_outputs(model)
+    others = _random_outputs(model, seed=1)
+    is_kept_b1 = (torch.arange(_PROBE_SHAPE[0]) == row)[:, None]
+    is_valid = is_kept_b1 | (torch.arange(_PROBE_SHAPE[1]) > 0)
+    scale = 2.0 ** _PROBE_SHAPE[0]
+    logits = usual.logits.where(is_kept_b1[..., None], scale * others.logits)
+    return replace(
+        usual,
+        hidden=usual.hidden.where(is_kept_b1[..., None], scale * others.hidden),
+        inputs=usual.inputs.where(is_kept_b1, others.inputs),
+        labels=usual.labels.where(is_kept_b1, others.labels).where(is_valid, 0),
+        is_valid=is_valid,
+        compute_logits=lambda: logits,
+    )
+
+
 def _random_outputs(
-    model: TransformerConfig, positions: slice = slice(None), *, rows: slice = slice(None)
+    model: TransformerConfig, positions: slice = slice(None), *, rows: slice = slice(None), seed: int = 0
 ) -> Outputs:
     """Return a part of always the same outputs. The sequences differ in scale, and so in any statistic."""
-    seeded = torch.Generator().manual_seed(0)
+    seeded = torch.Generator().manual_seed(seed)
     inputs, labels = torch.randint(model.vocab_size, (2, *_PROBE_SHAPE), generator=seeded)[:, rows, positions]
     scales = 2.0 ** torch.arange(_PROBE_SHAPE[0]).view(-1, 1, 1)
     hidden, logits = (

@@ -1,6 +1,6 @@
 """Notices a callback's direct changes of parameters, which the master weights or a gathering would undo.
 
-Version counters miss changes through ``.data``, so the values are compared, by their norm and their sum.
+Version counters miss changes through ``.data``, so the values are compared, by a fingerprint.
 """
 
 import contextlib
@@ -65,13 +65,23 @@ class WeightGuard:
 
 
 def _fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, object]:
-    """Return the bits of the norm and the sum of each tensor; as bits, NaN equals itself."""
-    numbers = []
-    for tensor in tensors.values():
-        dtype = torch.promote_types(tensor.dtype, torch.float32)
-        numbers += [torch.linalg.vector_norm(tensor, dtype=dtype).double(), tensor.sum(dtype=dtype).double()]
-    bits = torch.stack(numbers).view(torch.int64).view(-1, 2).tolist() if numbers else []
+    """Return the bits of each tensor's fingerprint; as bits, NaN equals itself."""
+    numbers = [_fingerprint(tensor) for tensor in tensors.values()]
+    bits = torch.stack(numbers).view(torch.int64).tolist() if numbers else []
     return dict(zip(tensors, bits, strict=True))
+
+
+def _fingerprint(tensor: Tensor) -> Tensor:
+    """Return a sum of row norms, row sums and column sums, weighted by place so that a permutation shows."""
+    dtype = torch.promote_types(tensor.dtype, torch.float32)
+    rows = tensor.detach() if tensor.dim() > 1 else tensor.detach().reshape(1, tensor.numel())
+    parts = (
+        torch.linalg.vector_norm(rows, dim=-1, dtype=dtype),
+        rows.sum(-1, dtype=dtype),
+        rows.sum(tuple(range(rows.dim() - 1)), dtype=dtype),
+    )
+    values = torch.cat([part.flatten() for part in parts]).double()
+    return (values * torch.arange(1, len(values) + 1, dtype=values.dtype, device=values.device)).sum()
 
 
 def _differing(before: Mapping[str, object], after: Mapping[str, object]) -> list[str]:

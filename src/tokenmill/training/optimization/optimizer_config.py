@@ -125,9 +125,10 @@ class OptimizerConfig:
                 fix=nearest(self.kind, _BUILT_IN),
             )
         elif self.options or self.group_options or self.applies_to != "all":
+            key = next((key for key in ("options", "group_options") if getattr(self, key)), "applies_to")
             raise ConfigError(
-                f"{self.kind} takes neither options nor applies_to, which are for a class",
-                where=next((key for key in ("options", "group_options") if getattr(self, key)), "applies_to"),
+                f"{self.kind} does not take {key}, which is for a class",
+                where=key,
                 fix="set beta1, beta2, eps or muon_momentum beside kind, or name a class in kind",
             )
 

@@ -7,9 +7,11 @@ import dataclasses
 from collections.abc import Sequence
 
 from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.continued import changed_model, check_tensors, describe_changes, refuse_state_of_weights
+from tokenmill.models.huggingface.families import family_of
+from tokenmill.models.huggingface.family_table import FAMILIES
 from tokenmill.models.huggingface.router_losses import describe_unbalanced
 from tokenmill.models.layers.idle_options import describe_idle_options
 from tokenmill.models.layers.named import BASES
@@ -28,6 +30,7 @@ from tokenmill.training.planning.sizing import is_open
 from tokenmill.training.planning.spec import resolve_spec
 from tokenmill.training.samples.skipping import SkippedData
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
+from tokenmill.values import unknown
 
 __all__ = ["as_trainer_config", "check_pretraining", "check_training"]
 
@@ -102,6 +105,7 @@ def check_training(
     if SIZE_INPUT not in origins:  # else the job checks it, once its steps are chosen
         SkippedData.parse(vars(config)).check_steps(config.num_steps)
     prefix = f"jobs.{request.job}.{key}"
+    family = _read_family(config, prefix)
     names = dict.fromkeys((*config.mixture, config.heldout_input))
     # A job that reads documents gets indices, not shards. Their tokenizer is known only from their job.
     made = [name for name in names if name in origins and (origins[name].job or not tokenizer_input)]
@@ -134,12 +138,47 @@ def check_training(
         _check_sizes(spec.model, start, prefix, has_vocabulary=not spec.notes)
     if start is None or start.config is not None:
         warnings += _check_custom_layers(config, spec.model) + describe_unbalanced(spec.model, prefix)
+        warnings += _describe_other_family(spec.model, family)
         has_new_tokens = start is not None and start.has_new_tokens
         warnings += _check_rules(config, spec.model, prefix, has_new_tokens=has_new_tokens)
     if start is not None and not _extends_positions(spec.model, start):
-        fix = f"; to extend its context as the recipe long-context does: --set {prefix}.model.rope_theta=auto"
-        warnings += tuple(text + fix for text in positions_warning(start, config.seq_len))
+        warnings += _describe_long_sequences(start, config.seq_len, prefix)
     return Findings(warnings=warnings, refusal=layout_refusal(spec, request.num_tasks, key=key))
+
+
+def _describe_long_sequences(start: KnownModel, seq_len: int, prefix: str) -> tuple[str, ...]:
+    """Return a warning if the sequences are longer than the checkpoint's context."""
+    fix = f"; to extend its context as the recipe long-context does: --set {prefix}.model.rope_theta=auto"
+    return tuple(text + fix for text in positions_warning(start, seq_len))
+
+
+def _read_family(config: TrainerConfig, prefix: str) -> str:
+    """Return the ``model_type`` that a training asks for, or nothing; raise ConfigError if it is unknown."""
+    changes = config.model_changes or {}
+    if "model_type" in changes:
+        name = str(changes["model_type"] or "")
+        key = "model_changes"
+    else:
+        name = config.model.model_type if config.model and not config.model.is_whole else ""
+        key = "model"
+    if name and name not in FAMILIES:
+        raise unknown("family", name, FAMILIES, f"{prefix}.{key}.model_type")
+    return name
+
+
+def _describe_other_family(model: TransformerConfig, asked: str) -> tuple[str, ...]:
+    """Return a warning if an export would not have the ``model_type`` that a training asks for."""
+    if not asked:
+        return ()
+    if model.is_whole:
+        return (f"model_type {asked} has no effect on a custom module or a model of transformers",)
+    try:
+        found = family_of(model)
+    except FormatError:
+        return (f"model_type {asked} has no effect: no family has this model's options, so it has no export",)
+    if found == asked:
+        return ()
+    return (f"model_type {asked} cannot express this model's options, so an export will be a {found}",)
 
 
 def _check_custom_layers(config: TrainerConfig, model: TransformerConfig) -> tuple[str, ...]:
