@@ -183,7 +183,7 @@ WITHOUT_GGUF = (
     *("gemma4_text", "gemma4_text-experts", "gemma4_unified_text", "gpt2", "gpt_neox"),
     *("glm4_moe", "glm4_moe_lite", "minimax_m2", "seed_oss"),
 )
-"""Families whose GGUF files are not read."""
+"""Families whose files from llama.cpp's converter are not compared: the manual does not promise them."""
 
 
 def options_of(family: str) -> dict[str, Any]:
