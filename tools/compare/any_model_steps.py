@@ -151,15 +151,15 @@ class Steps:
         require(gap <= MAX_NATS, f"log-probabilities differ by {gap:.1e}")
         return f"{gap:.1e} nats"
 
-    def _train_plainly(self, run: Path, num_steps: int) -> tuple[Any, list[float]]:
+    def _train_plainly(
+        self, run: Path, num_steps: int, rate: float = _LEARNING_RATE
+    ) -> tuple[Any, list[float]]:
         """Return the published model after steps of SGD on a run's examples, and its losses."""
         [path] = run.glob("latest/examples/examples/train*")
         piece = Piece(url=str(path), name=path.name, file_index=0, start=0, end=0, num_bytes=0)
         examples = Examples([piece], "train", ["conversations"], tokenizer_sha256_of(str(path)))
         model = copy.deepcopy(self._model)
-        optimizer = torch.optim.SGD(
-            [each for each in model.parameters() if each.requires_grad], _LEARNING_RATE
-        )
+        optimizer = torch.optim.SGD([each for each in model.parameters() if each.requires_grad], rate)
         losses = []
         for _ in range(num_steps):
             terms = []
@@ -258,8 +258,11 @@ class Steps:
 
     def round(self) -> str:
         """Two steps in bfloat16 have nearly the losses of float32, and the model decodes."""
-        run = self._run("bfloat16", str(self._published), {"num_steps": 2, "dtype": "bfloat16"})
-        pairs = zip(_read_losses(run), self._train_plainly(run, 2)[1], strict=True)
+        rate = _LEARNING_RATE / 10  # small random models with linear attention amplify the rounding of a step
+        run = self._run(
+            "bfloat16", str(self._published), {"num_steps": 2, "dtype": "bfloat16", "learning_rate": rate}
+        )
+        pairs = zip(_read_losses(run), self._train_plainly(run, 2, rate)[1], strict=True)
         gap = max(abs(ours - theirs) for ours, theirs in pairs)
         require(gap <= MAX_BFLOAT16_NATS, f"the losses differ by {gap:.1e}")
         engine = load_model(f"{run}:sft.checkpoint", EngineConfig(device="cpu", dtype="bfloat16")).engine
