@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import torch
+from own_models.looped import Looped
+from own_models.multi_token import MultiToken
 from torch import nn
 from torch.nn import functional
 
@@ -52,6 +54,12 @@ class Plain(nn.Module):
         self.head = nn.Linear(config.hidden_size, config.vocab_size)
         if config.tied_embeddings and fault != "untied":
             self.head.weight = self.embed.weight
+        if fault == "frozen embedding":
+            self.embed.requires_grad_(False)
+        if fault == "hook":
+            self.gate.register_hook(torch.zeros_like)
+        if fault == "derived buffer":
+            self.register_buffer("start", self.gate.detach().clone())
 
     def forward(self, ids):
         x, earlier, penalty = self.embed(ids) * self.frozen, [], 0
@@ -91,6 +99,43 @@ class Forgetful(Plain):
 
     def forward(self, ids, state=None):
         return super().forward(ids)
+
+
+class InPlace(Plain):
+    """Decodes rightly, but changes its state in place, which the forks of a sequence share."""
+
+    def forward(self, ids, state=None):
+        x = self.embed(ids)
+        sums = x.cumsum(1)
+        if state is not None:
+            before = state.setdefault("sum", torch.zeros_like(x[:, :1]))
+            sums = sums + before
+            before.copy_(sums[:, -1:])
+        return self.layers[0](x[:, :, None].flatten(0, 1), [])[0].view_as(x) + sums
+
+
+class FirstRow(Looped):
+    """Gives all rows the positions of the first."""
+
+    def forward(self, ids, positions, attend):
+        return super().forward(ids, positions[:1], attend)
+
+
+class SharedHead(MultiToken):
+    def __init__(self, config):
+        super().__init__(config)
+        self.second_head.weight = self.head.weight
+
+
+class Routed(Looped):
+    """Leaves out a block for some texts."""
+
+    def forward(self, ids, positions, attend):
+        x = self.embed(ids)
+        for number, block in enumerate(self.layers):
+            if number != 1 or ids[0, 0] % 2:
+                x = x + block(x, attend)
+        return x
 
 
 class _Remembering(nn.Module):

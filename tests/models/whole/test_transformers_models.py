@@ -15,9 +15,10 @@ from compare.any_model_configs import build_small_model
 from lib import alignment_jobs as jobs
 from lib.runs import job_spec, write_yaml
 from training_programs import one_world, write_tokens
+from typer.testing import CliRunner
 
 import tokenmill
-from tokenmill import allowed_code, checkpoint
+from tokenmill import allowed_code, checkpoint, cli
 from tokenmill.alignment.configs import LoraConfig, ModelOptions
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.lora import adaptable_layers
@@ -29,6 +30,7 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.loading import load_model
 from tokenmill.inference.requests import ScoreRequest
 from tokenmill.models.continued import changed_model
 from tokenmill.models.huggingface.convert import HfModel, hf_files
@@ -38,6 +40,7 @@ from tokenmill.models.whole import published_files
 from tokenmill.models.whole.published_config import describe_model
 from tokenmill.models.whole.trace import list_block_kinds
 from tokenmill.tokens.shards import TokenShard
+from tokenmill.training.checkpointing.new_tokens import check_whole_tables
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore::UserWarning", "ignore::DeprecationWarning", "ignore::FutureWarning"
@@ -160,6 +163,10 @@ def test_damaged_weights_are_refused(change, message, publish, tmp_path):
     ("content", "message"),
     [
         ({"model_type": "bert", "num_hidden_layers": 2}, "reads later tokens"),
+        (
+            {"model_type": "reformer", "is_decoder": True, "attn_layers": ["local"]},
+            "fails in its backward pass",
+        ),
         ({"model_type": "t5"}, "not a causal language model"),
         (
             {"model_type": "phi", "architectures": ["PhiForSequenceClassification"]},
@@ -192,6 +199,31 @@ def test_a_model_of_full_size_is_tried_without_its_weights(name, packs, window):
     with torch.device("meta"):
         assert config.num_parameters == transformers.AutoModelForCausalLM.from_config(theirs).num_parameters()
     assert len(list_block_kinds(config)) == config.num_layers
+
+
+def test_dynamic_rope_of_one_kind_of_block_limits_the_length(publish):
+    content = json.loads((publish("gemma3_text")[0] / "config.json").read_text())
+    content["rope_parameters"]["full_attention"] |= {"rope_type": "dynamic", "factor": 4.0}
+    config, seq_len = describe_model(content, "config.json")
+    assert config.learned_positions == seq_len == content["max_position_embeddings"]
+
+
+@pytest.mark.slow_except("moshi")
+@pytest.mark.parametrize("name", ["moshi", "gemma4_text", "deepseek_v4"])
+def test_new_tokens_are_refused_if_a_table_could_not_grow(name, publish):
+    check_whole_tables(HfModel(str(publish("phi")[0])).config)
+    with pytest.raises(ConfigError, match="cannot add rows"):
+        check_whole_tables(HfModel(str(publish(name)[0]), "transformers").config)
+
+
+def test_the_command_export_keeps_the_encoder_on_request(publish, tmp_path):
+    folder = Path(shutil.copytree(publish("qwen3_vl")[0], tmp_path / "model"))
+    shutil.copy(jobs.write_model(tmp_path)["tokenizer"][0].url, folder / "tokenizer.json")
+    arguments = ["export", f"{folder}#implementation=transformers", str(tmp_path / "out")]
+    assert CliRunner().invoke(cli.app, arguments).exit_code == 0
+    torch.testing.assert_close(read_all(tmp_path / "out"), read_all(folder), rtol=0, atol=0)
+    with pytest.raises(ConfigError, match="does not apply to this model"):
+        load_model(f"{tmp_path / 'model'}#split=train", EngineConfig())
 
 
 def test_lora_leaves_out_layers_that_would_not_learn(publish):

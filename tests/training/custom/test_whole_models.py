@@ -197,6 +197,11 @@ def test_sound_models_pass_the_trial(name):
         ("Plain", {"fault": "untied"}, "ties its head in another way"),
         ("Plain", {"falt": "none"}, r"falt(.|\n)*fault"),
         ("Plain", {"fault": 3}, "fault"),
+        ("Plain", {"fault": "frozen embedding"}, r"freezes its embedding(.|\n)*optimizer.rules"),
+        ("Plain", {"fault": "hook"}, "has a hook on a parameter"),
+        ("Plain", {"fault": "derived buffer"}, "makes a buffer from a parameter"),
+        ("InPlace", {}, "with state than without"),
+        ("FirstRow", {}, "when texts are packed"),
         ("Packing", {}, "when texts are packed"),
         ("Forgetful", {}, "with state than without"),
         ("Global", {}, "when its blocks are recomputed"),
@@ -218,6 +223,37 @@ def test_a_leak_is_found_in_a_model_too_large_for_real_weights():
 def test_other_parallelism_is_refused(axis):
     with pytest.raises(ConfigError, match=f"does not support .* parallelism(.|\n)*{axis}=1"):
         check(ParallelConfig(**{axis: 2}), sizes_of(EXAMPLES["looped"]), seq_len=16, num_microbatches=())
+
+
+def test_selective_recomputation_is_refused():
+    with pytest.raises(ConfigError, match=r"selective(.|\n)*recompute=full"):
+        check(
+            ParallelConfig(recompute="selective"),
+            sizes_of(EXAMPLES["looped"]),
+            seq_len=16,
+            num_microbatches=(),
+        )
+
+
+def test_a_weight_that_is_shared_with_an_untied_head_stays_one(tmp_path, inputs):
+    values = {"model": plain(replace(sizes_of("tricky_models.SharedHead"), tied_embeddings=False))}
+    train_with(0, str(tmp_path), inputs, values, 0, 1)
+    assert_is_plain(tmp_path / "progress/step-000004", inputs, values)
+
+
+@pytest.mark.slow
+def test_calls_that_depend_on_the_tokens_are_right_or_refused(tmp_path, inputs):
+    values = {"model": plain(sizes_of("tricky_models.Routed")), "microbatch_size": 1}
+    train_with(0, str(tmp_path / "one"), inputs, values, 0, 1)
+    arguments = (train_with, str(tmp_path / "two"), inputs, values | {"parallel": LAYOUTS["zero1"]}, 0, 2)
+    succeeded(pool(2).each(tricky_models.allowing, *arguments))
+    one, two = (
+        checkpoint.open_folder(str(tmp_path / name / "progress/step-000004")) for name in ("one", "two")
+    )
+    torch.testing.assert_close(two.tensors(), one.tensors(), rtol=0, atol=1e-9)
+    arguments = (train_with, str(tmp_path / "fsdp"), inputs, values | {"parallel": LAYOUTS["fsdp"]}, 0, 2)
+    results = pool(2).each(tricky_models.allowing, *arguments)
+    assert any("chooses its blocks by its input" in str(each) for each in results)
 
 
 def test_an_option_of_the_built_in_blocks_is_refused():

@@ -44,8 +44,8 @@ __all__: list[str] = []
 _DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
 _STRIDE = 256
 """Distance of the traced lengths; recurrent layers pad to chunks that divide it."""
-_CPU_STRIDE = 32
-_MAX_OPERATIONS = 3000
+_CPU_STRIDE = 64
+_MAX_OPERATIONS = 6000
 """Of one block in a trace without values."""
 
 
@@ -165,7 +165,7 @@ def _trace_lengths(config: TransformerConfig, value_bytes: int) -> tuple[int, li
     """Return a stride, and the costs of the blocks at one, two and three times that length."""
     # A model with a table of positions may have room only for shorter lengths.
     limit = (config.learned_positions or 3 * _STRIDE) // 3
-    ways = [_Way(_STRIDE, has_values=False), _Way(_CPU_STRIDE), _Way(_CPU_STRIDE // 8)]
+    ways = [_Way(_STRIDE, has_values=False), _Way(_CPU_STRIDE), _Way(_CPU_STRIDE // 16)]
     if config.transformers is not None:
         ways = [each for way in ways for each in (way._replace(skips_repeats=True), way)]
     dtypes = dict.fromkeys([_DTYPES[value_bytes], torch.float32])  # the trial warns if bfloat16 fails

@@ -67,7 +67,7 @@ def grow_model(
             fix="give the model's own tokenizer, and every token that it lacks in new_tokens",
         )
     vocab_size = max(sizes.vocab_size, grown.tokenizer.vocab_size)
-    _check_whole(sizes)
+    check_whole_tables(sizes)
     extra = {key: value for key, value in source.state.extra.items() if key in _KEPT_KEYS}
     extra["tokenizer_sha256"] = grown.tokenizer.sha256
     extra[NEW_TOKENS_KEY] = [*source.state.extra.get(NEW_TOKENS_KEY, ()), *_describe_tokens(grown)]
@@ -91,7 +91,7 @@ def _find_tables(sizes: TransformerConfig) -> set[str]:
     return {f"model.{name}" for name, shape in shapes_of(untied).items() if shape != larger[name]}
 
 
-def _check_whole(sizes: TransformerConfig) -> None:
+def check_whole_tables(sizes: TransformerConfig) -> None:
     """Refuse a whole model unless its tables by token are floats that have exactly the vocabulary's rows."""
     if sizes.whole is None:
         return
@@ -149,7 +149,7 @@ def _plan_tokenizer(config: NewTokens, request: EstimateRequest) -> GrownTokeniz
 def _check(config: NewTokens, request: EstimateRequest) -> Findings:
     check_model_inputs(config, request)
     if (sizes := config_at(request.origins.get("checkpoint"))) is not None:
-        _check_whole(sizes)
+        check_whole_tables(sizes)
     grown = _plan_tokenizer(config, request)
     return Findings(warnings=grown.warnings if grown else ())
 
