@@ -217,13 +217,13 @@ def test_new_tokens_are_refused_if_a_table_could_not_grow(name, publish):
 
 
 def test_the_command_export_keeps_the_encoder_on_request(publish, tmp_path):
-    folder = Path(shutil.copytree(publish("qwen3_vl")[0], tmp_path / "model"))
+    folder = Path(shutil.copytree(publish("qwen3_vl")[0], tmp_path / "published"))
     shutil.copy(jobs.write_model(tmp_path)["tokenizer"][0].url, folder / "tokenizer.json")
     arguments = ["export", f"{folder}#implementation=transformers", str(tmp_path / "out")]
     assert CliRunner().invoke(cli.app, arguments).exit_code == 0
     torch.testing.assert_close(read_all(tmp_path / "out"), read_all(folder), rtol=0, atol=0)
     with pytest.raises(ConfigError, match="does not apply to this model"):
-        load_model(f"{tmp_path / 'model'}#split=train", EngineConfig())
+        load_model(f"{folder}#split=train", EngineConfig())
 
 
 def test_lora_leaves_out_layers_that_would_not_learn(publish):
@@ -257,7 +257,7 @@ def test_a_checkpoint_with_the_names_of_another_release_is_refused(publish):
     ],
 )
 def test_the_plan_refuses_what_the_model_cannot_do(job, config, message, publish, tmp_path):
-    folder = tmp_path / "model"
+    folder = tmp_path / "published"
     shutil.copytree(publish("lfm2")[0], folder)
     shutil.copy(jobs.write_model(tmp_path)["tokenizer"][0].url, folder / "tokenizer.json")
     rows = jobs.write_rows(tmp_path / "rows.jsonl", jobs.ROWS)[0].url
@@ -343,7 +343,9 @@ def test_every_method_of_alignment_learns(name, publish, tmp_path):
     for method in ("qlora", "dpo", "grpo", "ppo", "reward model"):
         entry, kind, options = jobs.METHODS[method]
         options = options | {"device": "cpu", "num_steps": 2, "batch_size": 4, "learning_rate": 1e-3}
-        result = jobs.run_job(entry, options, tmp_path / f"tuned-{method}", **(inputs[kind] | model))
+        given = {key: inputs[kind][key] for key in ("tokenizer", "examples")}
+        options |= {"rewards": [jobs.VOWELS]} if "rewards" in options else {}
+        result = jobs.run_job(entry, options, tmp_path / f"tuned-{method}", **given, **model)
         norms = [each["gradient_norm"] for each in jobs.metrics_of(result) if "gradient_norm" in each]
         assert len(norms) == 2
         assert min(norms) > 0

@@ -1,5 +1,6 @@
 """Model runner of continuous batching: one forward pass over many sequences with a paged KV cache."""
 
+import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -10,6 +11,7 @@ from torch import Tensor
 from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.generation.compiled_decoder import CompiledDecoder
 from tokenmill.inference.generation.cpu_decoder import CpuDecoder, cpu_decoder
+from tokenmill.inference.generation.cpu_products import CpuProducts
 from tokenmill.inference.generation.paged_cache import PagedPass, PagedSpan, PageMemory
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.gpu.decoder import GpuDecoder
@@ -71,10 +73,12 @@ class PagedModel:
         self._gpu = GpuDecoder(engine, self._memory) if uses_gpu(engine) else None
         self._compiled: CompiledDecoder | None = None
         self._cpu: CpuDecoder | None = None
+        self._products: CpuProducts | None = None
         if self._gpu is None and engine.config.compile and is_on("compile"):
             self._compiled = CompiledDecoder(engine.model, self._memory)
         elif self._gpu is None and is_on("cpu_kernels"):
             self._cpu = cpu_decoder(engine.model, self._memory, num_pages * PAGE_SIZE)
+            self._products = CpuProducts(engine.model) if engine.model.config.is_whole else None
         self._sources: list[int] = []
         self._targets: list[int] = []
 
@@ -97,7 +101,8 @@ class PagedModel:
         if self._compiled is not None and all(len(each.ids) == each.num_scored == 1 for each in inputs):
             return SequenceOutput(*self._compiled.read(ids, parts, lengths))
         order = sorted(range(len(inputs)), key=lambda index: len(inputs[index].ids))
-        output = self._forward_eager([inputs[index] for index in order])
+        with self._products.applied() if self._products else contextlib.nullcontext():
+            output = self._forward_eager([inputs[index] for index in order])
         owners = [index for index in order for _ in range(inputs[index].num_scored)]
         rows = sorted(range(len(owners)), key=owners.__getitem__)
         return output if owners == sorted(owners) else SequenceOutput(*(each[rows] for each in output))
@@ -134,7 +139,7 @@ class PagedModel:
 
     def close(self) -> None:
         """Free the KV cache and the CUDA graphs."""
-        self._gpu = self._compiled = self._cpu = None
+        self._gpu = self._compiled = self._cpu = self._products = None
         self._memory.clear()
 
     def _outputs(self, states_rh: Tensor | None, inputs: Sequence[SequenceInput]) -> SequenceOutput:
