@@ -109,6 +109,14 @@ def run(hub, files, waits, tmp_path, monkeypatch):
     return invoke
 
 
+@pytest.mark.parametrize("name", ["team/small", "hf://team/small", "https://huggingface.co/team/small"])
+def test_a_recipe_takes_the_implementation_after_any_form_of_a_name(name, run, hub, files):
+    hub.commit("team/small", files)
+    run("recipe", f"{name}#implementation=transformers")
+    (index,) = Path("imported").rglob("index.json")
+    assert '"model.other.' in index.read_text()
+
+
 def adapter_files(files):
     num_rows, num_columns = safetensors.torch.load(files[SHARDS[0]])[TENSOR].shape
     module = f"base_model.model.{TENSOR.removesuffix('.weight')}"

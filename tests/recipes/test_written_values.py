@@ -98,6 +98,14 @@ def trained_with(training, size_file):
     return sizing._with_size(training, size_file, 1, "size.json")
 
 
+def test_a_custom_module_takes_the_chosen_sizes_without_what_suits_only_their_initial_weights(size_file):
+    plain = trained_with(TrainerConfig(), size_file)
+    own = trained_with(TrainerConfig(model_changes={"module": {"kind": "lab.Net"}}), size_file)
+    assert plain.bigram_init_steps > 0 == own.bigram_init_steps
+    assert own.model == plain.model
+    assert own.optimizer.rules == TrainerConfig().optimizer.rules != plain.optimizer.rules
+
+
 def test_all_that_sizing_chooses_can_be_pinned(size_file):
     assert set(size_file["config"]) - {"model"} <= set(SIZED_FIELDS)
 

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tokenmill import config, storage
+from tokenmill.allowed_code import allow_imports
+from tokenmill.api.options import AllowModulesOption
 from tokenmill.api.used_weights import print_origin
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument
@@ -52,11 +54,13 @@ def export(
         str, typer.Option("--tokenizer", metavar="FILE", help="Its tokenizer, if it has none beside it.")
     ] = "",
     *,
+    allow_modules: AllowModulesOption = None,
     output: Output,
 ) -> None:
     """Write a model as a Hugging Face folder, a LoRA adapter or a GGUF file."""
     from tokenmill.training.checkpointing.pretrained import GGUF_NAME, ModelExportConfig
 
+    allow_imports(allow_modules or ())
     url, is_file = storage.absolute(folder).rstrip("/"), folder.endswith(".gguf")
     kind = kind or ("gguf" if is_file else "folder")
     _check_target(url, kind, is_file=is_file)

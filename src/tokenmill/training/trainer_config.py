@@ -300,7 +300,7 @@ class TrainerConfig:
                 "this model cannot be initialised from bigram counts",
                 where="bigram_init_steps",
                 expected="model.init: zero_outputs",
-                got=model.init,
+                got="a model with initial weights of its own" if model.is_whole else model.init,
                 fix="--set jobs.JOB.config.bigram_init_steps=0",
             )
 

@@ -299,6 +299,12 @@ def test_remote_code_runs_only_with_permission_and_goes_into_the_export(publish,
     allowed_code._allowed.clear()
     with pytest.raises(ConfigError, match="not allowed"):
         Transformer(ours.config)
+    shutil.copy(jobs.write_model(tmp_path)["tokenizer"][0].url, tmp_path / "export/tokenizer.json")
+    arguments = ["export", str(tmp_path / "export"), str(tmp_path / "out")]
+    assert "--allow-module transformers_modules.mine" in CliRunner().invoke(cli.app, arguments).output
+    done = CliRunner().invoke(cli.app, [*arguments, "--allow-module", "transformers_modules.mine"])
+    assert done.exit_code == 0, done.output
+    assert (tmp_path / "out/mine.py").exists()
 
 
 @pytest.mark.slow

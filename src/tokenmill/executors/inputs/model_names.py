@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from tokenmill import storage
 from tokenmill.errors import InputError, MissingExtraError, NetworkError
+from tokenmill.executors.inputs.options import split_options
 
 if TYPE_CHECKING:
     from tokenmill.object_store.hub_download import HubModel
@@ -59,7 +60,7 @@ def path_or_hub(text: str, *, where: str = "", missing: str = "no model here") -
     Such a name becomes ``hf://OWNER/NAME``, also without the Hub if tokenmill has downloaded the model, so
     that jobs keep their identities. A copy that only another program has made has no listing; without the Hub
     it is named by its folder in the cache. An address on the Hub's site is read as by ``hub_name``, and
-    ``OWNER/NAME:QUANT`` becomes the GGUF file of that quantization.
+    ``OWNER/NAME:QUANT`` becomes the GGUF file of that quantization. Options after a ``#`` are kept.
 
     >>> path_or_hub("./team/llama"), path_or_hub("team/llama.gguf"), path_or_hub("runs/a:train.checkpoint")
     ('./team/llama', 'team/llama.gguf', 'runs/a:train.checkpoint')
@@ -72,6 +73,9 @@ def path_or_hub(text: str, *, where: str = "", missing: str = "no model here") -
     Raises:
         InputError: the name is in neither place.
     """
+    location = split_options(text)[0]
+    if location != text:
+        return path_or_hub(location, where=where, missing=missing) + text.removeprefix(location)
     if storage.is_hub_model(text):
         return _cached_if_offline(text)
     named = hub_name(text)

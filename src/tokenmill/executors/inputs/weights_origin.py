@@ -60,6 +60,8 @@ def find_origin(place: str, url: str, port: str = "checkpoint") -> WeightsOrigin
         return WeightsOrigin(description=url)
     description = f"the job {job} of {run}"
     if run != place:
+        if place.endswith(".ema"):
+            description = f"the moving average of {description}"
         return WeightsOrigin(description=description)
     if incomplete := [name for name, folder in folders.items() if folder.manifest() is None]:
         return WeightsOrigin(

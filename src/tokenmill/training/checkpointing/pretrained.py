@@ -354,7 +354,7 @@ def _weight_reader(opened: Checkpoint, total: int, meter: ProgressMeter | None) 
     counts: dict[str, int] = {}
 
     def read(name: str) -> Tensor:
-        if meter is not None:
+        if meter is not None and counts:
             done = sum(counts.values())
             meter.update(f"{done:,} of {total:,} parameters exported", done, total)
         weight = opened.read(exact_name(opened, f"model.{name}"))

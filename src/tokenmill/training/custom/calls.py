@@ -52,7 +52,7 @@ class CallbackCalls:
                 "checkpoint's model; if it must, choose another optimizer.kind."
             )
             self._task.log.warning("%s", text)
-            self._task.report.note(f"Edited weights of {self._task.job.name}", text)
+            self._task.report.note(f"Edited weights of {self._task.job.name}", text, kind="warning")
         self._has_edited = True
         self._learner.weights.edit(function, names)
 

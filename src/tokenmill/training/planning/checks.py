@@ -126,6 +126,12 @@ def check_training(
                 f"the input size chooses a learning rate for AdamW or Muon, which may not suit "
                 f"{config.optimizer.kind}; choose one with --set {prefix}.schedule.peak_learning_rate=RATE",
             )
+        if (config.model_changes or {}).get("module") and is_open(config, "schedule.peak_learning_rate"):
+            warnings += (
+                "the input size chooses steps and learning rates for tokenmill's own model, of which a "
+                "custom module takes only the sizes; to compare rates: "
+                f"--sweep {prefix}.schedule.peak_learning_rate=0.003,0.01,0.03",
+            )
         layers = {name: values for name, values in (config.model_changes or {}).items() if name in BASES}
         model = config.model or changed_model(PRESETS[TrainerConfig.preset], {"model_changes": layers})
         return Findings(warnings=warnings + _check_custom_layers(config, model))

@@ -170,8 +170,11 @@ def _with_size(
     given = plain(config)
     chosen = stored["config"]
     has_rules = "rules" in stored  # the first releases wrote no such key, and their files keep their meaning
-    if not is_open(config, "preset") or config.model is not None:
-        chosen = {key: value for key, value in chosen.items() if key not in _OF_THE_MODEL}
+    has_own_sizes = not is_open(config, "preset") or config.model is not None
+    if has_own_sizes or (config.model_changes or {}).get("module"):
+        # A custom module takes the sizes of the file's model, but starts from weights of its own.
+        unsuited = _OF_THE_MODEL if has_own_sizes else ("bigram_init_steps",)
+        chosen = {key: value for key, value in chosen.items() if key not in unsuited}
         if "optimizer" in chosen:  # the rates of embedding and output layer suit that model's initial weights
             chosen["optimizer"] = {key: value for key, value in chosen["optimizer"].items() if key != "rules"}
     overrides = {key: value for key, value in chosen.items() if is_open(config, key)}
