@@ -114,6 +114,30 @@ class InPlace(Plain):
         return self.layers[0](x[:, :, None].flatten(0, 1), [])[0].view_as(x) + sums
 
 
+class Preallocated(Plain):
+    """Decodes rightly, but writes into a cache of a fixed length, which the forks of a sequence share."""
+
+    def forward(self, ids, positions, state=None):
+        x = self.embed(ids)
+        sums = x.cumsum(1)
+        if state is not None:
+            start, end = int(positions[0, 0]), int(positions[0, -1]) + 1
+            cache = state.setdefault("inputs", x.new_zeros(len(x), 512, x.shape[2]))
+            cache[:, start:end] = x
+            sums = cache[:, :end].cumsum(1)[:, start:]
+        return self.layers[0](x[:, :, None].flatten(0, 1), [])[0].view_as(x) + sums
+
+
+class EarlyHook(Looped):
+    """Registers a hook before the parameter is given to the module."""
+
+    def __init__(self, config):
+        super().__init__(config)
+        scale = nn.Parameter(torch.ones(1))
+        scale.register_hook(torch.zeros_like)
+        self.scale = scale
+
+
 class FirstRow(Looped):
     """Gives all rows the positions of the first."""
 
@@ -135,6 +159,18 @@ class Routed(Looped):
         for number, block in enumerate(self.layers):
             if number != 1 or ids[0, 0] % 2:
                 x = x + block(x, attend)
+        return x
+
+
+class EarlyExit(Looped):
+    """Ends after the first block on one of two ranks."""
+
+    def forward(self, ids, positions, attend):
+        x = self.embed(ids)
+        for block in self.layers:
+            x = x + block(x, attend)
+            if torch.distributed.is_initialized() and torch.distributed.get_rank():
+                break
         return x
 
 

@@ -46,7 +46,9 @@ def _fits(content: Mapping[str, Any], overrides: tuple[str, ...]) -> Rows:
     save_file({"model.norm.weight": torch.ones(content["hidden_size"])}, "model/model.safetensors")
     Path("rows.jsonl").write_text("{}\n")
     given = ("inputs.model=model", "inputs.conversations=rows.jsonl", *_ONE_GPU_EACH, *overrides)
-    for row in run_steps(recipes.load_recipe("sft", given), HfModel("model").config, "sft"):
+    config = HfModel("model").config
+    assert config.is_whole, "choose a family that tokenmill lacks"
+    for row in run_steps(recipes.load_recipe("sft", given), config, "sft"):
         limits = {"at_least": 1 - MAX_DEVIATION, "at_most": 1 + MAX_DEVIATION}
         yield row | limits | {"ok": abs(row["ratio"] - 1) <= MAX_DEVIATION}
 

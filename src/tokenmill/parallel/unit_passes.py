@@ -155,7 +155,8 @@ class CallPasses:
             self._weights.gather(unit)
         self._weights.prefetch("layers.0")
         output = run()
-        self._check_order(self._calls, is_complete=True)
+        self._check_order([*self._calls, HEAD])
+        self._orders.setdefault(self._model.training, [*self._calls, HEAD])
         for unit in self._units.values():  # the last one called, and any that was prefetched in vain
             self._weights.free(unit)
         link, self._link = self._link, torch.empty(0)
@@ -168,7 +169,7 @@ class CallPasses:
     def block(self, block: nn.Module, inputs: Tensor, run: Callable[[], Tensor]) -> Tensor:
         """Return the result of ``run``, which calls a block."""
         unit = self._units[block]
-        self._check_order([*self._calls, unit], is_complete=False)
+        self._check_order([*self._calls, unit])
         if self._calls and self._calls[-1] != unit:
             self._weights.free(self._calls[-1])
         self._weights.gather(unit)
@@ -179,16 +180,16 @@ class CallPasses:
         self._calls.append(unit)
         return output
 
-    def _check_order(self, calls: list[str], *, is_complete: bool) -> None:
+    def _check_order(self, calls: list[str]) -> None:
         """Refuse calls that differ from the first pass in this mode, or in that pass from another rank's.
 
         Blocks often have equal sizes, so the collectives of different ones would pair up without an error.
         """
         expected = self._orders.get(self._model.training)
-        if expected is None and is_complete:
+        if expected is None:  # before each call, since a rank that ends early would leave the others waiting
             others = (each for each in gather_objects(calls, self._ranks) if each != calls)
-            expected = self._orders[self._model.training] = next(others, calls)
-        if expected is not None and calls != (expected if is_complete else expected[: len(calls)]):
+            expected = next(others, calls)
+        if calls != expected[: len(calls)]:
             raise ConfigError(
                 "the model chooses its blocks by its input, so ranks cannot shard their gradients or weights",
                 where="parallel.sharding",

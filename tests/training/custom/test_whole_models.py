@@ -32,6 +32,7 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.models.whole.tensors import list_paths
 from tokenmill.models.whole.trial import try_whole_model
 from tokenmill.tokens.shards import open_shards
+from tokenmill.training.checkpointing.new_tokens import check_whole_tables
 from tokenmill.training.loader import Loader
 from tokenmill.training.parallel_config import ParallelConfig, check
 from tokenmill.training.schedules.lr import learning_rate
@@ -201,6 +202,8 @@ def test_sound_models_pass_the_trial(name):
         ("Plain", {"fault": "hook"}, "has a hook on a parameter"),
         ("Plain", {"fault": "derived buffer"}, "makes a buffer from a parameter"),
         ("InPlace", {}, "with state than without"),
+        ("Preallocated", {}, "with state than without"),
+        ("EarlyHook", {}, "has a hook on a parameter"),
         ("FirstRow", {}, "when texts are packed"),
         ("Packing", {}, "when texts are packed"),
         ("Forgetful", {}, "with state than without"),
@@ -254,6 +257,18 @@ def test_calls_that_depend_on_the_tokens_are_right_or_refused(tmp_path, inputs):
     arguments = (train_with, str(tmp_path / "fsdp"), inputs, values | {"parallel": LAYOUTS["fsdp"]}, 0, 2)
     results = pool(2).each(tricky_models.allowing, *arguments)
     assert any("chooses its blocks by its input" in str(each) for each in results)
+
+
+@pytest.mark.slow
+def test_ranks_that_call_different_numbers_of_blocks_are_both_refused(tmp_path, inputs):
+    values = {"model": plain(sizes_of("tricky_models.EarlyExit")), "parallel": LAYOUTS["fsdp"]}
+    results = pool(2).each(tricky_models.allowing, train_with, str(tmp_path), inputs, values, 0, 2)
+    assert all("chooses its blocks by its input" in str(each) for each in results)
+
+
+def test_a_module_takes_new_tokens_although_a_width_equals_its_vocabulary():
+    sizes = sizes_of(EXAMPLES["looped"])
+    check_whole_tables(replace(sizes, vocab_size=sizes.hidden_size))
 
 
 def test_an_option_of_the_built_in_blocks_is_refused():

@@ -29,9 +29,7 @@ class CpuProducts:
 
     def __init__(self, model: Transformer) -> None:
         self._forwards: dict[ColumnLinear, Any] = {}
-        layers = [
-            each for each in model.layers.modules() if type(each) is ColumnLinear and _suits(each.weight)
-        ]
+        layers = [each for each in model.layers.modules() if type(each) is ColumnLinear and _suits(each)]
         if not layers:
             return
         try:
@@ -63,8 +61,11 @@ def _make_buffer(purpose: str, width: int) -> Tensor:
     return torch.empty(MAX_TOKENS, width, dtype=torch.float32)
 
 
-def _suits(weight: Tensor) -> bool:
-    return weight.is_cpu and weight.dtype == torch.float32 and weight.is_contiguous()
+def _suits(layer: ColumnLinear) -> bool:
+    """Return whether the kernel, which takes addresses, can read the layer's weight and bias."""
+    return all(
+        each.is_cpu and each.dtype == torch.float32 and each.is_contiguous() for each in layer.parameters()
+    )
 
 
 def _multiply(plain: Any, program: Any, inputs: Tensor, outputs: Tensor, x: Tensor) -> Tensor:

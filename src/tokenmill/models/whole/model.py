@@ -253,6 +253,13 @@ class WholeModel(Transformer):
         if self.head is not None or self.config.tied_embeddings:
             head = self.head_weight
         else:  # a reward model has none
+            if len(self.bindings.named[HEAD]) > 1:
+                raise ConfigError(
+                    "a reward model has no head, but this model uses its head's weight elsewhere too",
+                    where="model",
+                    got=", ".join(place.path for place in self.bindings.named[HEAD]),
+                    fix="give those layers a weight of their own",
+                )
             head = table.new_zeros(()).expand(self.config.vocab_size, self.config.hidden_size)
         self.bindings.bind(head, device, table.dtype)
         if isinstance(embedding := self.bindings.named[EMBED][0].owner, nn.Embedding):

@@ -47,9 +47,16 @@ def _move_to_meta(module: nn.Module, name: str, value: nn.Parameter) -> nn.Param
         return None
     # The same parameter may be registered again, by code that has kept the original.
     if not hasattr(value, "on_meta"):
-        vars(value)["on_meta"] = nn.Parameter(value.detach().to("meta"), value.requires_grad)
+        copy = nn.Parameter(value.detach().to("meta"), value.requires_grad)
+        vars(copy)["had_hooks"] = _has_hooks(value)
+        vars(value)["on_meta"] = copy
     on_meta: nn.Parameter = vars(value)["on_meta"]
     return on_meta
+
+
+def _has_hooks(value: nn.Parameter) -> bool:
+    has_own = value._backward_hooks or getattr(value, "_post_accumulate_grad_hooks", None)
+    return bool(has_own or getattr(value, "had_hooks", False))
 
 
 def _construct(kind: OwnModule, config: TransformerConfig, *, seed: int) -> nn.Module:
@@ -89,9 +96,9 @@ def _check_tensors(kind: OwnModule, module: nn.Module) -> None:
 
     for name, value in module.named_parameters(remove_duplicate=False):
         if name in ("embed.weight", "head.weight") and not value.requires_grad:
-            rule = f"optimizer.rules: [{{names: {name.partition('.')[0]}, frozen: true}}]"
+            rule = f"optimizer.rules: [{{names: '^{name}', frozen: true}}]"
             raise refuse("freezes its embedding or its head", name, f"leave that to the training: {rule}")
-        if value._backward_hooks or getattr(value, "_post_accumulate_grad_hooks", None):
+        if _has_hooks(value):
             raise refuse("has a hook on a parameter", name, "register the hook on an activation, in forward")
     for name, value in module.named_buffers():
         if value.is_meta:

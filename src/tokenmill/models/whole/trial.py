@@ -227,8 +227,9 @@ class ModelTrial:
             raise self.refuse("gives other results with state than without", fix)
 
     def _continues(self, seed: int) -> bool:
-        ids = self.draw_ids(1, seed)
+        ids, other = self.draw_ids(2, seed)[:, None]
         expected = self.run(ids)
+        is_forked = isinstance(self._kind, OwnModule)
         for ends in (
             (1, 2, 3),
             (self._length - 6, self._length - 3, *range(self._length - 2, self._length + 1)),
@@ -236,12 +237,15 @@ class ModelTrial:
             state: dict[str, Any] = {}
             for start, end in zip((0, *ends), ends, strict=False):
                 positions = torch.arange(start, end)[None]
-                if isinstance(self._kind, OwnModule):  # a fork of the sequence has the same tensors
-                    self.run(ids[:, start:end], positions=positions, state=dict(state))
-                if not are_close(
-                    self.run(ids[:, start:end], positions=positions, state=state), expected[:, start:end]
-                ):
+                # Forks of the sequence share its tensors, and go on with other tokens, before it or after it.
+                fork = dict(state)
+                if is_forked:
+                    self.run(other[:, start:end], positions=positions, state=dict(fork))
+                found = self.run(ids[:, start:end], positions=positions, state=state)
+                if not are_close(found, expected[:, start:end]):
                     return False
+                if is_forked:
+                    self.run(other[:, start:end], positions=positions, state=fork)
         return True
 
     def check_backward(self) -> None:

@@ -99,6 +99,8 @@ def check_whole_tables(sizes: TransformerConfig) -> None:
         tensors = Transformer(replace(sizes, tied_embeddings=False)).state_dict()
     growing = _find_tables(sizes)
     for name, value in tensors.items():
+        if sizes.module is not None and f"model.{name}" not in growing:
+            continue  # it was built for two vocabularies, so any equal length is by chance
         is_table = len(value) == sizes.vocab_size
         if (f"model.{name}" in growing) != is_table or (is_table and not value.is_floating_point()):
             raise ConfigError(
