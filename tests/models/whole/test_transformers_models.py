@@ -226,6 +226,10 @@ def test_the_command_export_keeps_the_encoder_on_request(publish, tmp_path):
         load_model(f"{folder}#split=train", EngineConfig())
 
 
+def test_a_cache_is_not_used_if_it_would_count_the_padding_token_otherwise(publish):
+    assert HfModel(str(publish("roberta")[0])).config.transformers.cache == ""
+
+
 def test_lora_leaves_out_layers_that_would_not_learn(publish):
     """Jamba's Mamba layers read the weight of dt_proj themselves."""
     names = {name.rpartition(".")[2] for name in adaptable_layers(load(publish("jamba")[0]))}

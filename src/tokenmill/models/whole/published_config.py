@@ -247,9 +247,14 @@ def _choose_decoding(config: TransformerConfig, kind: TransformersModel, ids: Te
     for cache in ("counts", "takes_positions"):
         cached = replace(config, transformers=replace(kind, cache=cache))
         with contextlib.suppress(TokenmillError):
-            _start_trial(cached).check_state()
+            _start_trial(cached).check_state(_find_padding_id(own.module, config.vocab_size))
             return cached
     return config
+
+
+def _find_padding_id(module: Any, vocab_size: int) -> int | None:
+    found = getattr(module.published.config.get_text_config(), "pad_token_id", None)
+    return found if isinstance(found, int) and 0 <= found < vocab_size else None
 
 
 def _with_attention(config: TransformerConfig, ids: Tensor) -> TransformerConfig:

@@ -220,14 +220,19 @@ class ModelTrial:
         return are_close(found, self.run(ids).flatten(0, 1)[order])
 
     @torch.no_grad()
-    def check_state(self) -> None:
-        """Check that a sequence that is continued piece by piece gives the results of the whole."""
-        if not self._holds(self._continues):
+    def check_state(self, padding_id: int | None = None) -> None:
+        """Check that a sequence that is continued piece by piece gives the results of the whole.
+
+        The sequence holds ``padding_id``, to which RoBERTa's kin give a position only when they have a cache.
+        """
+        if not self._holds(functools.partial(self._continues, padding_id)):
             fix = "put all that the next call needs into state, and change none of it in place"
             raise self.refuse("gives other results with state than without", fix)
 
-    def _continues(self, seed: int) -> bool:
+    def _continues(self, padding_id: int | None, seed: int) -> bool:
         ids, other = self.draw_ids(2, seed)[:, None]
+        if padding_id is not None:
+            ids[0, 1] = padding_id
         expected = self.run(ids)
         is_forked = isinstance(self._kind, OwnModule)
         for ends in (
