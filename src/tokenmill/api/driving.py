@@ -49,6 +49,7 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.polling import RunObserver
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.inputs.edits import follow_edits
 from tokenmill.executors.inputs.task_limit import describe_task_limits
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
@@ -80,6 +81,12 @@ ReleaseOption = Annotated[
         help="Store no rejected documents, and remove other intermediate data when its readers are complete.",
     ),
 ]
+KeepOption = Annotated[
+    bool,
+    typer.Option(
+        "--keep-old-inputs", help="Keep the finished work, although a small local input was edited."
+    ),
+]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,6 +98,7 @@ class RunMode:
     controller: ControllerOption = "process"
     hardware: HardwareOption = ""
     release: ReleaseOption = False
+    keep_old_inputs: KeepOption = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -132,6 +140,7 @@ def start_run(
     run: RecipeRun, manner: RunMode, placement: PlacementOptions, telling: NotifyOptions, output: Output
 ) -> None:
     """Check a loaded recipe against its inputs and its executor, then drive it or show its plan."""
+    run = _follow_edits(run, manner)
     run_dir = run.run_dir
     changes = [] if run.is_recorded else changed_jobs(run.recipe, run_dir)
     sys.stderr.writelines(f"{line}\n" for line in changes)
@@ -179,6 +188,17 @@ def start_run(
         raise
     if detach:
         leave_run(run_dir, manner.controller, executor)
+
+
+def _follow_edits(run: RecipeRun, manner: RunMode) -> RecipeRun:
+    recipe = follow_edits(
+        run.recipe,
+        run.run_dir,
+        lambda line: print(line, file=sys.stderr),
+        keeps_old=manner.keep_old_inputs,
+        is_resume=run.is_recorded,
+    )
+    return replace(run, recipe=recipe)
 
 
 def _show_dry_run(

@@ -27,6 +27,7 @@ from tokenmill.executors.backends.capabilities import CountsNodes, DescribesQueu
 from tokenmill.executors.control.partners import find_partner_refusal
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.inputs.task_limit import describe_reading_times, describe_task_limits
+from tokenmill.executors.inputs.edits import follow_edits
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import problem_text
@@ -112,6 +113,7 @@ def load_for_plan(
     view = view or PlanView()
     full = recipes.full_overrides(recipe, overrides)
     loaded, recipe = load_for_run(recipe, full, run_dir)
+    loaded = follow_edits(loaded, run_dir, view.warn)
     notes = [] if output.quiet or output.json else recipes.replaced_mappings(recipe, overrides)
     for sentence in [*changed_jobs(loaded, run_dir), *notes]:
         view.warn(sentence)

@@ -59,6 +59,7 @@ class RunKeywords(DriverKeywords, PlanKeywords, total=False):
     """The options of ``run``."""
 
     release: bool
+    keep_old_inputs: bool
 
 
 def run(

@@ -8,6 +8,7 @@ import typer
 
 from tokenmill import recipes
 from tokenmill.api.driving import (
+    KeepOption,
     RecipeRun,
     ReleaseOption,
     RunMode,
@@ -49,6 +50,7 @@ class ResumeOptions(PlacementOptions):
         ),
     ] = False
     overrides: SetOption = None
+    keep_old_inputs: KeepOption = False
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and stop.")] = False
 
 
@@ -69,6 +71,7 @@ def resume(
     update_code = given.pop("update_code", False)  # it is not saved for later commands
     overrides = parse_overrides(given.pop("overrides", None))
     dry_run = given.pop("dry_run", False)
+    keeps_old = given.pop("keep_old_inputs", False)
     if overrides:
         read_command(run_dir)  # without one, the run's frozen code may not know the option
     chosen = load_placement(run_dir, PlacementOptions(**given))
@@ -88,7 +91,7 @@ def resume(
                 keeps_code=not update_code,
                 retry_failed=True,
             )
-        manner = RunMode(dry_run=dry_run, detach=detach, controller=controller)
+        manner = RunMode(dry_run=dry_run, detach=detach, controller=controller, keep_old_inputs=keeps_old)
         start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
 
 

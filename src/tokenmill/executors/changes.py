@@ -1,7 +1,8 @@
 """Detection of recipe inputs, and of the user's modules, that changed after a job was planned.
 
-Finished work may have been expensive, so it is kept, and a warning lists the changes. A job that has no
-finished shard and no checkpoint is planned again.
+Edits of small local inputs make new jobs; see ``inputs.edits``. Work on any other input may have been
+expensive, so it is kept, and a warning lists the changes. A job that has no finished shard and no checkpoint
+is planned again.
 """
 
 import itertools
@@ -9,13 +10,13 @@ import logging
 import math
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from tokenmill import storage
 from tokenmill.code_digests import MAIN
 from tokenmill.errors import InputError, StorageError
-from tokenmill.executors.graph import Node
+from tokenmill.executors.graph import Node, content_key
 from tokenmill.executors.inputs.listing import list_input, needs_pin, read_pin
 from tokenmill.executors.ledger import JobFolder, input_files
 from tokenmill.executors.plan import load_header
@@ -33,6 +34,7 @@ __all__ = [
     "warn_of_changes",
 ]
 
+REWRITTEN = "was written again"
 _PLAN = "plan.jsonl"
 _MODULES = "modules.json"
 _LAST_MODULES = "last_modules.json"
@@ -62,8 +64,8 @@ def changed_inputs(folder: JobFolder) -> list[str]:
     return [str(change) for change in find_input_changes(folder)]
 
 
-def find_input_changes(folder: JobFolder) -> list[InputChange]:
-    """As ``changed_inputs``, with typed changes."""
+def find_input_changes(folder: JobFolder, verified: Collection[str] = ()) -> list[InputChange]:
+    """As ``changed_inputs``, with typed changes; without the inputs whose content is ``verified``."""
     url = folder.at(_PLAN)
     if not storage.exists(url):
         return []
@@ -73,6 +75,8 @@ def find_input_changes(folder: JobFolder) -> list[InputChange]:
         return []
     changes = []
     for name, source in folder.sources.items():
+        if content_key(source.paths) in verified:
+            continue
         rows = itertools.zip_longest(header["files"].get(name, ()), header.get("versions", {}).get(name, ()))
         planned = {row[0]: version or str(row[2]) for row, version in rows}
         changes += _changed(source, planned, folder)
@@ -95,7 +99,7 @@ def _changed(source: Source, planned: dict[str, str], folder: JobFolder) -> list
         elif size is not None and size_of(info.version) not in (size, None):
             changes.append(InputChange(info.url, f"had {size:,} bytes, has {info.num_bytes:,}"))
         elif (" " in version and version != info.version) or (written_at or 0) > (planned_at or math.inf):
-            changes.append(InputChange(info.url, "was written again"))
+            changes.append(InputChange(info.url, REWRITTEN))
     return changes
 
 
@@ -113,15 +117,15 @@ def _changed_parts(source: Source, planned: dict[str, str], run_url: str) -> lis
     return [InputChange(file.url, "is new") for file in files if file.url not in planned]
 
 
-def warn_of_changes(folder: JobFolder) -> None:
+def warn_of_changes(folder: JobFolder, verified: Collection[str] = ()) -> None:
     """Warn if a job's finished work is based on inputs that have changed."""
-    if is_fresh(folder) or not (changes := changed_inputs(folder)):
+    if is_fresh(folder) or not (changes := find_input_changes(folder, verified)):
         return
     _log.warning(
         "job %s: inputs have changed since it was planned, and finished work is kept as it is: %s. "
         "For the new inputs choose another --run-dir",
         folder.job.name,
-        describe_changes(changes),
+        describe_changes(list(map(str, changes))),
     )
 
 

@@ -2,7 +2,7 @@
 
 import hashlib
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -118,13 +118,20 @@ def source_of(recipe: Recipe, name: str) -> Source | None:
     return Source(parts=(*parts, *([path_source] if path_source else [])))
 
 
+def content_key(paths: Sequence[str]) -> str:
+    """Return the key under which a run records the content of an input with these absolute paths."""
+    return "\n".join(paths)
+
+
 def _identities(recipe: Recipe, name: str) -> list[str]:
-    """Parts of an input that enter a job's identity: absolute paths, and identities of results."""
+    """Parts of an input that enter a job's identity: absolute paths, identities of results, and an edit."""
     results = recipe.results
-    return [
+    key = content_key([storage.absolute(path) for path in recipe.inputs[name] if path not in results])
+    parts = [
         f"{results[path].identity}.{results[path].port}" if path in results else storage.absolute(path)
         for path in recipe.inputs[name]
     ]
+    return [*parts, recipe.edits[key]] if key in recipe.edits else parts
 
 
 def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
@@ -236,11 +243,15 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     recorded = asdict(recipe) | {"jobs": [nodes[job.name].job.recorded() for job in recipe.jobs]}
     if recipe.budget is None:  # earlier releases refuse the key
         del recorded["budget"]
+    if not recipe.edits:  # the same
+        del recorded["edits"]
     # These are stored beside the recipe, where queued tasks and controllers of earlier releases ignore them.
     hardware = recorded.pop("hardware") or before.get("hardware")
     sweep: Any = recorded.pop("sweep") or before.get("sweep")
     if (tracking := recorded.pop("tracking")) is None:
         tracking = before.get("tracking")
+    first_contents = recipe.contents.first if recipe.contents else before.get("first_contents")
+    del recorded["contents"]
     del recorded["choices"]
     del recorded["webhooks"]
     webhooks = sorted({*recipe.webhooks, *before.get("webhooks", ())})
@@ -251,6 +262,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         "created": before["created"],
         "recipe": recorded,
         "jobs": rows,
+        **({"first_contents": first_contents} if first_contents else {}),
         **({"hardware": hardware} if hardware else {}),
         **({"tracking": tracking} if tracking else {}),
         **({"webhooks": webhooks} if webhooks else {}),

@@ -35,7 +35,7 @@ from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.quota.layout import output_subfolder, reference_to
 from tokenmill.executors.record.fields import RunChoices
 from tokenmill.telemetry import Counters, ProgressMeter, Report
-from tokenmill.values import added, check_range
+from tokenmill.values import added, added_mapping, check_range
 
 __all__ = [
     "GangPart",
@@ -311,6 +311,16 @@ class Result:
 
 
 @dataclass(frozen=True, kw_only=True)
+class InputContents:
+    """The content of a run's small local inputs, each by its ``graph.content_key``."""
+
+    first: Mapping[str, str]
+    """The digest of the content that an input had when the run first read it."""
+    verified: tuple[str, ...]
+    """The inputs whose present content is known to be the one of the recipe's jobs."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Recipe:
     """A graph of jobs and its inputs; bad, duplicate or unknown names and cycles raise ``ConfigError``."""
 
@@ -336,6 +346,10 @@ class Recipe:
     """Variables, files and digests of webhooks' URLs, which tasks hide; a run adds them to those it has."""
     choices: RunChoices | None = field(default=None, compare=False)
     """Set when it is loaded for a run folder, whose driver records them; None: a run keeps those it has."""
+    edits: Mapping[str, str] = added_mapping()
+    """The digest of each small local input that was edited during the run; it is part of identities."""
+    contents: InputContents | None = field(default=None, compare=False)
+    """Set when its inputs are compared with those of a run; None: a run keeps its record."""
 
     def __post_init__(self) -> None:
         names = [job.name for job in self.jobs]

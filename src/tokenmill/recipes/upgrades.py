@@ -13,6 +13,7 @@ from dataclasses import replace
 from tokenmill import config, storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.graph import lay_out
+from tokenmill.executors.inputs.edits import with_recorded_edits
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.record.fields import RunChoices
 from tokenmill.executors.record.files import is_run
@@ -67,7 +68,7 @@ def _load_with_choices(
     url: str, overrides: Sequence[config.Override], run_url: str, choices: RunChoices
 ) -> Recipe:
     def load(*more: config.Override) -> Recipe:
-        recipe = load_edition(url, [*overrides, *more], choices.edition)
+        recipe = with_recorded_edits(load_edition(url, [*overrides, *more], choices.edition), run_url)
         recipe = begun.keep_shipped_inputs(recipe, choices.shipped_inputs, overrides, run_url)
         return begun.keep_cached_models(recipe, run_url)
 

@@ -39,7 +39,7 @@ def prepare_run(
         if not is_successor:
             storage.remove(node.folder.at("cancelled.json"))
             node.folder.reset_idle_launches()
-            warn_of_changes(node.folder)
+            warn_of_changes(node.folder, recipe.contents.verified if recipe.contents else ())
         has_changed = name in changed or name in served_anew
         if retry_failed or has_changed or is_outdated(node.folder):  # outdated: inputs were fixed
             node.folder.release()

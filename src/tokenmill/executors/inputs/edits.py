@@ -1,0 +1,170 @@
+"""Edits of small local inputs: the jobs that read them begin anew, and the earlier results stay.
+
+A job's identity has the path of an input. ``run.json`` records the digest of the content that the path had
+first; once the content is another one, its digest enters the identities too. So a run without edits has the
+identities of earlier releases, and undoing an edit brings the earlier results back.
+
+Large and remote inputs are not read for a digest, and keep their finished work; see ``executors.changes``.
+"""
+
+import hashlib
+import os
+import shlex
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from tokenmill import storage
+from tokenmill.errors import InputChangedError
+from tokenmill.executors.changes import REWRITTEN, find_input_changes, is_fresh
+from tokenmill.executors.graph import content_key, source_of
+from tokenmill.executors.inputs.downloads import MODEL_INPUTS
+from tokenmill.executors.inputs.finder import input_home
+from tokenmill.executors.inputs.listing import list_input, needs_pin
+from tokenmill.executors.job import InputContents, Recipe
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.record.files import has_manifest, is_job, is_run
+from tokenmill.executors.run_state import folders_of, read_run, skip_if_damaged
+
+__all__: list[str] = []
+
+MAX_SMALL_BYTES = 100_000_000
+"""An input of up to so many bytes is read for its digest by every ``run`` and ``resume``."""
+MAX_SMALL_FILES = 1000
+_LARGE = "large"
+"""Stands for the digest of a local input beyond these limits."""
+_KEEP_OPTION = "--keep-old-inputs"
+
+
+def with_recorded_edits(recipe: Recipe, run_url: str) -> Recipe:
+    """Return the recipe with the edits that its run has last worked on."""
+    if not is_run(run_url):
+        return recipe
+    return replace(recipe, edits=read_run(run_url)["recipe"].get("edits", {}))
+
+
+def follow_edits(
+    recipe: Recipe,
+    run_dir: str,
+    report: Callable[[str], None],
+    *,
+    keeps_old: bool = False,
+    is_resume: bool = False,
+) -> Recipe:
+    """Return the recipe for the present content of its small local inputs; nothing is written.
+
+    Args:
+        recipe: a loaded recipe.
+        run_dir: its run, which need not exist.
+        report: gets a sentence for each input that was edited.
+        keeps_old: keep the work on the earlier content, as for a large input.
+        is_resume: the command only continues a run, so it does not replace a complete job.
+
+    Raises:
+        InputChangedError: it would have to.
+    """
+    run_url = storage.absolute(run_dir)
+    recipe = with_recorded_edits(recipe, run_url)
+    first = dict(read_run(run_url).get("first_contents", {})) if is_run(run_url) else {}
+    edits = dict(recipe.edits)
+    verified: list[str] = []
+    for key, (name, paths) in _find_local_inputs(recipe).items():
+        digest = _digest_content(paths, run_url)
+        before = edits.get(key, first.get(key))
+        if not digest or before == _LARGE:
+            continue
+        readers = _find_readers(run_url, paths) if digest != before else []
+        if before is None and (digest == _LARGE or not _has_other_files(readers, paths)):
+            first[key] = digest
+            continue
+        if digest != before and keeps_old and readers:
+            report(f"warning: inputs.{name} has changed, and {_KEEP_OPTION} keeps the work on the old files")
+            continue
+        verified.append(key)
+        if digest == before:
+            continue
+        if is_resume:
+            _refuse_complete_readers(name, paths, run_dir)
+        if not readers:
+            first[key] = digest
+        edits[key] = digest
+        if first.setdefault(key, "unknown") == digest:
+            del edits[key]
+        if readers:
+            report(
+                f"inputs.{name} has changed ({', '.join(paths):.200}): the jobs that depend on it work on "
+                f"the present files, and the earlier results stay. To continue with those: {_KEEP_OPTION}"
+            )
+    return replace(recipe, edits=edits, contents=InputContents(first=first, verified=tuple(verified)))
+
+
+def _find_local_inputs(recipe: Recipe) -> dict[str, tuple[str, tuple[str, ...]]]:
+    """Return the name and the paths of each local input by its key, without models and shipped files."""
+    readers = [(key, source) for job in recipe.jobs for key, source in job.inputs.items()]
+    # A model's folder often has notes and results too, and a folder of checkpoints grows.
+    models = {recipe.inputs.get(source) for key, source in readers if key in (*MODEL_INPUTS, "checkpoints")}
+    found = {}
+    for name in dict.fromkeys(source for _, source in readers):
+        if name not in recipe.inputs or recipe.inputs[name] in models:
+            continue
+        source = source_of(recipe, name)
+        paths = tuple(path for part in (source, *source.parts) for path in part.paths) if source else ()
+        if paths and not any(needs_pin(path) or _is_shipped(path) for path in paths):
+            found[content_key(paths)] = (name, paths)
+    return found
+
+
+def _is_shipped(path: str) -> bool:
+    home, configs, _ = path.rpartition("/configs/")
+    return bool(configs) and (home == str(input_home()) or os.path.isdir(f"{home}/configs/recipes"))
+
+
+def _digest_content(paths: Sequence[str], run_url: str) -> str:
+    """Return the digest of the names and bytes of an input's files; empty if they are gone or unreadable."""
+    own = f"{run_url.rstrip('/')}/"
+    files = [file for path in paths for file in list_input(path) if not file.url.startswith(own)]
+    if len(files) > MAX_SMALL_FILES or sum(file.num_bytes for file in files) > MAX_SMALL_BYTES:
+        return _LARGE
+    # A job that still needs such files reports them itself.
+    local = [storage.local_path(file.url) for file in files]
+    if not local or not all(path.is_file() and os.access(path, os.R_OK) for path in local):
+        return ""
+    digest = hashlib.sha256()
+    for path in local:
+        with path.open("rb") as file:
+            digest.update(os.fsencode(path) + b"\0" + hashlib.file_digest(file, "sha256").digest())
+    return digest.hexdigest()
+
+
+def _reads(folder: JobFolder, paths: tuple[str, ...]) -> bool:
+    return any(part.paths == paths for source in folder.sources.values() for part in (source, *source.parts))
+
+
+def _find_readers(run_url: str, paths: tuple[str, ...]) -> list[JobFolder]:
+    """Return the jobs that have worked on an input, also with earlier options."""
+    jobs_url = storage.join(run_url, "jobs")
+    readers = []
+    for name in storage.list_names(jobs_url):
+        folder = JobFolder(storage.join(jobs_url, name))
+        with skip_if_damaged(folder.url):
+            if is_job(folder.url) and _reads(folder, paths) and not is_fresh(folder):
+                readers.append(folder)
+    return readers
+
+
+def _has_other_files(readers: Sequence[JobFolder], paths: tuple[str, ...]) -> bool:
+    """Return whether names or sizes show an edit in a run without digests; a later time may be a copy's."""
+    urls = {file.url for path in paths for file in list_input(path)}
+    changes = (change for folder in readers for change in find_input_changes(folder))
+    return any(change.url in urls and change.predicate != REWRITTEN for change in changes)
+
+
+def _refuse_complete_readers(name: str, paths: tuple[str, ...], run_dir: str) -> None:
+    for job, folder in folders_of(run_dir).items():
+        if has_manifest(folder.url) and _reads(folder, paths):
+            raise InputChangedError(
+                f"inputs.{name} has changed since the job {job} read it",
+                where=", ".join(paths),
+                expected="the files that the run has worked on",
+                fix="for the present files, repeat the command `tokenmill run`; to continue with the work on "
+                f"the earlier ones: tokenmill resume {shlex.quote(run_dir)} {_KEEP_OPTION}",
+            )

@@ -1,0 +1,93 @@
+"""An edit of a small local input is worked on or refused, never passed over."""
+
+import json
+import os
+
+import pytest
+from typer.testing import CliRunner
+
+from tokenmill.cli import app
+from tokenmill.data.readers import read_documents
+from tokenmill.executors.job import Piece
+from tokenmill.executors.run_state import folders_of
+
+RECIPE = """
+name: copy
+inputs: {rows: rows}
+jobs:
+  first: {entry: tokenmill.data.pipeline.run, inputs: {documents: rows}, config: {blocks: []}}
+"""
+RUN = "run recipe.yaml --run-dir run --executor local"
+
+
+def invoke(command, code=0):
+    done = CliRunner().invoke(app, command.split())
+    assert done.exit_code == code, done.output
+    return " ".join(done.output.split())
+
+
+def texts():
+    folder = folders_of("run")["first"]
+    outputs = [each for each in folder.manifest()["outputs"] if each["name"].startswith("documents/")]
+    pieces = [
+        Piece(
+            url=folder.at(o["path"]),
+            name=o["name"],
+            file_index=0,
+            start=0,
+            end=o["bytes"],
+            num_bytes=o["bytes"],
+        )
+        for o in outputs
+    ]
+    return [document.text for document in read_documents(pieces)]
+
+
+@pytest.fixture
+def rows(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "recipe.yaml").write_text(RECIPE)
+    (tmp_path / "rows").mkdir()
+    (tmp_path / "rows/a.csv").write_text("text\none\n")
+    return tmp_path / "rows/a.csv"
+
+
+def test_content_decides_and_an_undone_edit_brings_the_results_back(rows):
+    invoke(RUN)
+    first, stamp = folders_of("run")["first"].url, rows.stat().st_mtime
+    os.utime(rows, (stamp + 99, stamp + 99))
+    assert "changed" not in invoke(RUN)
+    rows.write_text("text\ntwo\n")
+    os.utime(rows, (stamp, stamp))
+    assert "inputs.rows has changed" in invoke("plan recipe.yaml --run-dir run")
+    assert "resume run --keep-old-inputs" in invoke("resume run", code=1)
+    for command in ("resume run", RUN):
+        assert "warning: inputs.rows has changed" in invoke(f"{command} --keep-old-inputs")
+    assert texts() == ["one"]
+    assert "inputs.rows has changed" in invoke(RUN)
+    assert "changed" not in invoke("resume run") + invoke(RUN)
+    assert texts() == ["two"]
+    rows.write_text("text\none\n")
+    invoke(RUN)
+    assert folders_of("run")["first"].url == first
+
+
+def test_a_large_input_keeps_its_work(rows, monkeypatch, caplog):
+    monkeypatch.setattr("tokenmill.executors.inputs.edits.MAX_SMALL_BYTES", 5)
+    invoke(RUN)
+    rows.write_text("text\none\ntwo\n")
+    assert "finished work is kept" in invoke(RUN) + caplog.text
+    assert texts() == ["one"]
+
+
+def test_a_run_without_digests_follows_an_edit_too(rows, tmp_path):
+    invoke(RUN)
+    record = json.loads((tmp_path / "run/run.json").read_text())
+    del record["first_contents"]
+    (tmp_path / "run/run.json").write_text(json.dumps(record))
+    rows.with_name("b.csv").write_text("text\ntwo\n")
+    invoke(RUN)
+    assert texts() == ["one", "two"]
+    rows.unlink()
+    invoke(RUN)
+    assert texts() == ["two"]
