@@ -40,6 +40,16 @@ def count_cores() -> int:
     return os.cpu_count() or 1
 
 
+def read_core_quota() -> int:
+    """Return the whole cores of a container's CPU quota, at least one; 0 if it has none."""
+    fields = _read_text("/sys/fs/cgroup/cpu.max").split()
+    if not fields:  # version 1 of cgroups
+        fields = [_read_text(f"/sys/fs/cgroup/cpu/cpu.cfs_{name}_us").strip() for name in ("quota", "period")]
+    if len(fields) != 2 or not all(map(str.isdigit, fields)):
+        return 0
+    return max(1, int(fields[0]) // int(fields[1]))
+
+
 def read_processor_name() -> str:
     """Return the model of the processor, or else its architecture."""
     if IS_MACOS:

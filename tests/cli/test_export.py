@@ -104,7 +104,7 @@ def test_commands_name_the_job_and_warn_of_a_base_model(made, tmp_path):
     warning = (
         "warning: the run is not finished (not complete: sft), and the weights are those of the job import"
     )
-    assert warning in generate(tmp_path / "run", "--quiet")
+    assert "only the untrained model" in invoke("generate", tmp_path / "run", "the", code=1)
     assert "warning" not in generate(f"{tmp_path}/run:import-model.checkpoint")
     item = {"id": "1", "task": "letters", "query": "the", "choices": ["a", "b"], "gold": 1}
     write_rows(tmp_path / "items.jsonl", [item])
@@ -193,7 +193,7 @@ def test_another_tokenizer_and_an_unfinished_run_are_refused(made, tmp_path):
     assert "another tokenizer" in invoke("export", made / "full", tmp_path / "a", *other, code=1)
     shutil.copytree(made / "full", tmp_path / "run", symlinks=True)
     next(tmp_path.glob("run/jobs/sft-*/manifest.json")).unlink()
-    assert "job sft of the run is not complete" in invoke("export", tmp_path / "run", tmp_path / "a", code=1)
+    assert "only the untrained model" in invoke("export", tmp_path / "run", tmp_path / "a", code=1)
 
 
 @pytest.mark.parametrize("name", ["folder", "file.gguf"])

@@ -15,14 +15,14 @@ from tokenmill.inference.loading import folder_of
 
 
 @pytest.mark.parametrize(
-    "find",
+    ("find", "takes_it"),
     [
-        lambda run: folder_of(run, "checkpoint"),
-        lambda run: folder_of(f"{run}:train.checkpoint", "checkpoint"),
-        lambda run: _locate(run, "", is_dry_run=True),
+        (lambda run: folder_of(run, "checkpoint"), True),
+        (lambda run: folder_of(f"{run}:train.checkpoint", "checkpoint"), True),
+        (lambda run: _locate(run, "", is_dry_run=True), False),
     ],
 )
-def test_the_newest_complete_checkpoint_is_named(find, tmp_path):
+def test_the_newest_complete_checkpoint_is_named(find, takes_it, tmp_path):
     folder = make_training(tmp_path)
     with pytest.raises(InputError, match="the run has no checkpoint"):
         find(str(tmp_path))
@@ -30,6 +30,9 @@ def test_the_newest_complete_checkpoint_is_named(find, tmp_path):
         ledgers.write(folder, f"progress/{name}")
     for ranks in (2, 4):  # with other ranks the job has another folder
         make_training(tmp_path, ranks)
+        if ranks == 2 and takes_it:
+            assert find(str(tmp_path)) == f"{folder.url}/progress/step-000100"
+            continue
         with pytest.raises(InputError, match="the training train is not complete") as caught:
             find(str(tmp_path))
         assert f"{folder.url}/progress/step-000100; or tokenmill resume {tmp_path}" in caught.value.fix
@@ -58,4 +61,4 @@ def test_a_detached_training_needs_no_resume_while_it_is_in_the_queue(state, com
     ledgers.launch(folder, "aa", "slurm")
     ledgers.write(folder, "progress/step-000100/index.json")
     with pytest.raises(InputError, match=f"or tokenmill {command} "):
-        folder_of(str(tmp_path), "checkpoint")
+        _locate(str(tmp_path), "", is_dry_run=True)

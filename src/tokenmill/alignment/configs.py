@@ -74,7 +74,8 @@ class ModelOptions:
     triton: bool = added(True)
     """Use Triton's kernels on a GPU; false: torch's operations, which need more time and memory."""
     num_threads: int = 1
-    """CPU threads per rank; sums depend on it in their last bits."""
+    """CPU threads per rank; sums depend on it in their last bits. Unless it is written, a training on this
+    machine takes its share of the cores: see ``resources.threads``."""
     seed: int = 0
     """Seed of the order of examples, of new weights and of sampled answers."""
     gang_timeout_seconds: float = 1800.0

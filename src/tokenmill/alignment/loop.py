@@ -239,7 +239,10 @@ class _Saver:
         ignored = (*WATCH_FIELDS, *DIAGNOSTIC_OPTIONS)
         learned = {key: value for key, value in plain(config).items() if key not in ignored}
         identity = RunIdentity(
-            model=model.state.model, config=learned, tokenizer_sha256=session.tokenizer.sha256
+            model=model.state.model,
+            config=learned,
+            tokenizer_sha256=session.tokenizer.sha256,
+            context_len=model.state.context_len,
         )
         # a save in the background would double the memory of a CPU
         policy = SavePolicy(in_background=False, timeout_seconds=config.gang_timeout_seconds)

@@ -138,6 +138,12 @@ def run(config: PrepareConfig, task: Task) -> None:
         write_tokenizer(task, tokenizer)
 
 
+def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> None:
+    """Raise what ``run`` would raise for the shard with this tokenizer; no output is written."""
+    for _ in _examples(config, task, _tokenizer(config, task, tokenizer)):
+        pass
+
+
 def write_tokenizer(task: Task, tokenizer: Tokenizer) -> None:
     """Write the port ``tokenizer``, where ``tokenmill chat RUN`` finds it."""
     for name, data in {TOKENIZER_NAME: tokenizer.data, **tokenizer.companions()}.items():
@@ -145,8 +151,8 @@ def write_tokenizer(task: Task, tokenizer: Tokenizer) -> None:
             file.write(data)
 
 
-def _tokenizer(config: PrepareConfig, task: Task) -> Tokenizer:
-    tokenizer, template = load_tokenizer(task.inputs("tokenizer")), config.chat_template
+def _tokenizer(config: PrepareConfig, task: Task, given: Tokenizer | None = None) -> Tokenizer:
+    tokenizer, template = given or load_tokenizer(task.inputs("tokenizer")), config.chat_template
     stops = [tokenizer.token(each) for each in tokenizer.special.stop_ids]
     if template == "chatml" and "<|im_end|>" not in stops:
         raise ConfigError(

@@ -36,6 +36,8 @@ from tokenmill.training.planning.out_of_memory import MemoryChoice, guarding_mem
 __all__ = ["Session", "T", "open_session"]
 
 T = TypeVar("T")
+_MIN_THREADED_BYTES = 20_000_000
+"""The products of a smaller model are too short to be divided among threads."""
 
 
 @dataclass(frozen=True)
@@ -154,7 +156,7 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     allow_varying_sizes(device)
     with (
-        compute_settings(device, num_threads=options.num_threads, products="exact"),
+        compute_settings(device, num_threads=_choose_threads(options, task, device.type), products="exact"),
         job_scope(plain=options.plain, triton=options.triton),
         report_isolations(task),
         connect(task, mesh, device, timeout_seconds=options.gang_timeout_seconds) as world,
@@ -170,6 +172,17 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
             budgeted = replace(fit, limit_bytes=gpus.budget.limit_bytes)
         with guarding_memory(task, device, choice):
             yield Session(options, task, world, tokenizer, fit, open_checks(options, task, world, budgeted))
+
+
+def _choose_threads(options: ModelOptions, task: Task, device_type: str) -> int:
+    """Return the option ``num_threads``, or for its default those of the job's resources."""
+    threads = task.job.resources.threads
+    if not threads or options.num_threads > 1 or device_type != "cpu":
+        return options.num_threads
+    if sum(piece.num_bytes for piece in task.inputs("checkpoint")) < _MIN_THREADED_BYTES:
+        return 1
+    task.log.info("%d threads per rank", threads)
+    return threads
 
 
 def _fit(options: ModelOptions, task: Task, world: World, gpus: GpuLimits) -> tuple[Fit, MemoryChoice]:

@@ -17,6 +17,7 @@ The modules below both those and the commands::
 
     driving                     loads, checks and drives a run, and prints its results
     preparing                   checks of packages and trackers, and downloads, before the first task
+    tuning                      the first check of a fine-tuning's rows, and its CPU threads
     evaluation_run              the run that scores models
     placement                   the executor of a run
     changes                     configs that changed since the run was last started

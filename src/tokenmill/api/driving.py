@@ -39,6 +39,7 @@ from tokenmill.api.placement import PlacementOptions, make_executor, save_placem
 from tokenmill.api.plan_view import show_plan
 from tokenmill.api.preparing import prepare_run
 from tokenmill.api.saved_command import SavedCommand, describe_command, save_command
+from tokenmill.api.tuning.threads import count_free_cores, with_threads
 from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import FixScope, JobError, StorageError
 from tokenmill.executors import secrets, worker
@@ -142,17 +143,16 @@ def start_run(
     """Check a loaded recipe against its inputs and its executor, then drive it or show its plan."""
     run = _follow_edits(run, manner)
     run_dir = run.run_dir
-    changes = [] if run.is_recorded else changed_jobs(run.recipe, run_dir)
-    sys.stderr.writelines(f"{line}\n" for line in changes)
+    changes = _print_changes(run)
     executor = make_executor(placement, run_dir, only_look=manner.dry_run)
     if isinstance(executor, FreezesCode):
         executor.code.keeps_snapshot = run.keeps_code
     check_kind(manner.controller, executor)
-    _warn_of_stale_modules(run.recipe)
     loaded = run.recipe
     estimates: dict[str, JobEstimate] = {}
     if not run.is_recorded:
         loaded, estimates = fit_recipe(loaded, run.file, run_dir, manner.hardware, run.overrides)
+        loaded = _use_cores(loaded, run, executor, placement)
     if run.file or run.is_recorded:  # evaluate has no file, and names the weights itself
         print_commits(loaded, run_dir, output)
     warn_of_fabric_settings(loaded, run_dir, executor)
@@ -199,6 +199,22 @@ def _follow_edits(run: RecipeRun, manner: RunMode) -> RecipeRun:
         is_resume=run.is_recorded,
     )
     return replace(run, recipe=recipe)
+
+
+def _print_changes(run: RecipeRun) -> list[str]:
+    """Print and return the changes of configs since the run was last started, and warn of stale modules."""
+    changes = [] if run.is_recorded else changed_jobs(run.recipe, run.run_dir)
+    sys.stderr.writelines(f"{line}\n" for line in changes)
+    _warn_of_stale_modules(run.recipe)
+    return changes
+
+
+def _use_cores(recipe: Recipe, run: RecipeRun, executor: Executor, placement: PlacementOptions) -> Recipe:
+    if not run.file:  # a repetition has the threads of its original
+        return recipe
+    is_here = executor.name in ("local", "processes")
+    num_cores = count_free_cores(run.file, run.overrides, placement.workers) if is_here else 0
+    return with_threads(recipe, run.run_dir, num_cores)
 
 
 def _show_dry_run(

@@ -26,8 +26,8 @@ from tokenmill.errors import MissingExtraError
 from tokenmill.executors.backends.capabilities import CountsNodes, DescribesQueue
 from tokenmill.executors.control.partners import find_partner_refusal
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
-from tokenmill.executors.inputs.task_limit import describe_reading_times, describe_task_limits
 from tokenmill.executors.inputs.edits import follow_edits
+from tokenmill.executors.inputs.task_limit import describe_reading_times, describe_task_limits
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import problem_text

@@ -5,6 +5,7 @@ from dataclasses import replace
 from tokenmill import recipes
 from tokenmill.api.placement import site_of
 from tokenmill.api.tracking import with_tracking
+from tokenmill.api.tuning.row_checks import check_rows
 from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
@@ -34,6 +35,7 @@ def prepare_run(recipe: Recipe, run_dir: str, executor: Executor, *, is_recorded
     is_here = not executor.queues
     if is_here:
         recipes.check_packages(recipe, finished=finished)
+    check_rows(recipe, run_dir)
     download_models(recipe, run_dir)
     pending = [(job.entry, job.config) for job in recipe.jobs if job.name not in finished]
     compile_ahead(pending, is_here=is_here)

@@ -120,6 +120,8 @@ def _source(model: str, port: str) -> str:
     jobs = folders_of(storage.absolute(model))
     names = list(jobs)
     own = next(name for name in names if url.startswith(f"{jobs[name].url}/"))
+    if jobs[own].manifest() is None:  # the newest checkpoint of a training, which the caller warns of
+        return url
     for name in names[names.index(own) + 1 :]:
         manifest, named = jobs[name].manifest(), shlex.quote(f"{model}:{own}.{port}")
         if manifest is None:

@@ -7,7 +7,7 @@ A piece owns the records that begin in its byte range, so the pieces of a file y
     *.warc *.warc.gz *.wet.gz *.arc.gz ...   records; see ``formats/warc.py`` and ``formats/arc.py``
     *.parquet                row groups
     *.arrow *.feather *.ipc  record batches
-    *.csv *.tsv *.txt *.md *.html *.pdf, and compressed text   whole, by the piece at 0
+    *.csv *.tsv *.xlsx *.txt *.md *.html *.pdf, and compressed text   whole, by the piece at 0
 
 A folder saved by Hugging Face's ``datasets`` library is a valid input: its metadata files are skipped, and
 every data file listed in ``state.json`` must exist.
@@ -37,6 +37,7 @@ from tokenmill.data.formats.progress import ReadProgress
 from tokenmill.data.formats.reading import Account, Format, ReadContext, ReaderConfig
 from tokenmill.data.formats.text import read_text
 from tokenmill.data.formats.warc import read_warc
+from tokenmill.data.formats.xlsx import read_xlsx
 from tokenmill.data.guard import report_skipped
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.job import Piece, Task
@@ -62,6 +63,7 @@ _READERS: Mapping[Format, Read] = {
     "parquet": read_parquet,
     "arrow": read_arrow,
     "csv": read_csv,
+    "xlsx": read_xlsx,
     "text": read_text,
     "html": read_html,
     "pdf": read_pdf,
@@ -80,6 +82,7 @@ _FORMATS: Mapping[str, Format] = {
     "ipc": "arrow",
     "csv": "csv",
     "tsv": "csv",
+    "xlsx": "xlsx",
     "txt": "text",
     "md": "text",
     "rst": "text",
@@ -93,11 +96,11 @@ _UNSUPPORTED = {
     "unpack it, and name the folder with its files as the input": (
         *("zip", "tar", "tgz", "tar.gz", "tar.bz2", "tar.xz", "tar.zst", "7z", "rar", "wacz"),
     ),
-    "save it as CSV in UTF-8": ("xlsx", "xls", "ods"),
+    "save it as .xlsx, or as CSV in UTF-8": ("xls", "ods"),
     "save it as plain text": ("docx", "doc", "odt", "rtf", "epub"),
 }
 """Suggested fix -> extensions of files that cannot be read directly."""
-_SELF_COMPRESSED = ("parquet", "arrow")
+_SELF_COMPRESSED = ("parquet", "arrow", "xlsx")
 """Formats with built-in compression."""
 
 

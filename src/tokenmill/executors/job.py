@@ -158,6 +158,9 @@ class Resources:
     """Name among the site's ``sections`` that places this job; empty: it is placed as a CPU or a GPU job."""
     gpu_check_seconds: float = added(30.0)
     """Time that one call of the driver may take when a gang checks its GPUs' health; 0: NVML is not asked."""
+    threads: int = added(0)
+    """CPU threads per rank of a fine-tuning whose ``num_threads`` is 1; 0: on this machine its share of the
+    cores, and on a cluster one."""
 
     def __post_init__(self) -> None:
         check_range(self, "tasks", "cpus", "gpus", "memory_bytes", "time_seconds", at_least=0)
@@ -175,7 +178,7 @@ class Resources:
                 "of ranks is part of its identity",
             )
         check_range(self, "segments", at_least=1)
-        check_range(self, "tasks_per_node", "spare_nodes", at_least=0)
+        check_range(self, "tasks_per_node", "spare_nodes", "threads", at_least=0)
         check_range(self, "gpu_check_seconds", at_least=0, at_most=3600)
         check_range(self, "node_groups", at_least=1)
         object.__setattr__(self, "node_groups", tuple(self.node_groups))
@@ -295,7 +298,7 @@ class Job:
     def recorded(self) -> dict[str, Any]:
         """Return the values for a run folder, without the empty ones that earlier releases would refuse."""
         values = {key: value for key, value in asdict(self).items() if value or key != "allow_modules"}
-        for key in ("section", "gpu_check_seconds"):
+        for key in ("section", "gpu_check_seconds", "threads"):
             if getattr(self.resources, key) == getattr(Resources, key):
                 del values["resources"][key]
         return values

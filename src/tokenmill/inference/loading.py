@@ -28,7 +28,7 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
 from tokenmill.inference.memory_check import check_memory
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part, packed_gguf_model, whole_tensors
-from tokenmill.inference.unfinished_runs import refuse_unfinished_training
+from tokenmill.inference.unfinished_runs import find_newest_checkpoint, refuse_unfinished_training
 from tokenmill.kernels.cpu.panel_products import has_panel_kernels
 from tokenmill.models.by_name import fetch_model
 from tokenmill.models.gguf.reader import GgufModel
@@ -239,6 +239,10 @@ def _results(run: str, port: str, place: str, job: str = "") -> list[str]:
         last = name if paths else last
     if not job:
         refuse_swept(run, last, port)
+    if port == "checkpoint" and (newest := find_newest_checkpoint(run, place, job, last)):
+        if not job:
+            refuse_swept(run, newest.rpartition("/jobs/")[2].partition("/")[0].rpartition("-")[0], port)
+        return [newest]
     if not folders and port == "checkpoint":
         refuse_unfinished_training(run, place, job)
     if not folders:

@@ -72,9 +72,10 @@ def _is_equal(value: Any, right: Any) -> bool:
 def _read(name: str, path: Path) -> Any:
     """Return the content of an output, through other readers than tokenmill's where there are any."""
     if name.endswith(".safetensors"):
-        from safetensors.numpy import load_file
+        from safetensors.torch import load_file  # numpy has no bfloat16, which an import may store
 
-        return load_file(path)
+        tensors = load_file(path).items()
+        return {key: (each.double() if each.is_floating_point() else each).numpy() for key, each in tensors}
     if name.startswith("search-"):
         from tokenmill.data.inspect.search import search
 

@@ -33,11 +33,11 @@ class _Header:
     """Whether a space follows each delimiter."""
 
 
-def read_csv(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
+def read_csv(file: BinaryIO, source: ReadContext, delimiters: str = "") -> Iterator[Document]:
     """Documents of a CSV file (TSV by its name), which is read whole since quoted cells may span lines.
 
-    The delimiter is the one that yields the text column; title lines may precede the header. Numeric and
-    boolean columns become typed metadata, as in JSON.
+    The delimiter is the one that yields the text column, of the usual ``delimiters`` if none are given; title
+    lines may precede the header. Numeric and boolean columns become typed metadata, as in JSON.
 
     Raises:
         InputError: no column holds the text, and ``missing_column`` is ``stop``.
@@ -48,7 +48,8 @@ def read_csv(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     invalid: list[int] = []
     lines = _decode_lines(read_lines_of(file, source.whole()), invalid)
     head = list(itertools.islice(lines, _MAX_TITLE_LINES))
-    header = _header(head, "\t" if ".tsv" in source.piece.name.lower() else ",", source.config)
+    first = "\t" if ".tsv" in source.piece.name.lower() else ","
+    header = _header(head, delimiters or first + _DELIMITERS, source.config)
     reader = csv.reader(
         itertools.chain(head, lines),
         delimiter=header.delimiter,
@@ -75,16 +76,16 @@ def _decode_lines(lines: Iterator[tuple[int, Line]], invalid: list[int]) -> Iter
             yield str(line, "utf-8", "surrogateescape") + "\n"
 
 
-def _header(head: Sequence[str], first: str, config: ReaderConfig) -> _Header:
-    """Infer the layout from the first lines; ``first`` is the preferred and fallback delimiter."""
-    options = {delimiter: _parse_head(head, delimiter) for delimiter in [first, *_DELIMITERS]}
+def _header(head: Sequence[str], delimiters: str, config: ReaderConfig) -> _Header:
+    """Infer the layout from the first lines; the first delimiter is preferred, and the fallback."""
+    options = {delimiter: _parse_head(head, delimiter) for delimiter in delimiters}
     candidates = [
         (delimiter, index) for delimiter, rows in options.items() for index in _header_rows(rows, config)
     ]
     if not config.text_key:  # without a known name the first line is the header
         first_lines = [each for each in candidates if each[1] == head[0].startswith("sep=")]
         candidates = _by_known_names(options, config.known_columns) or first_lines
-    delimiter, index = next(iter(candidates), (first, 0))
+    delimiter, index = next(iter(candidates), (delimiters[0], 0))
     row = options[delimiter][index] if options[delimiter] else []
     return _Header(
         delimiter=delimiter,

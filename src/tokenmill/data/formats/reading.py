@@ -23,7 +23,7 @@ if TYPE_CHECKING:  # extractors need the extra `data`, and readers of JSON lines
 __all__ = ["Account", "Format", "ReadContext", "ReaderConfig", "find_text"]
 
 _ABSENT = object()
-Format = Literal["auto", "jsonl", "warc", "arc", "parquet", "arrow", "csv", "text", "html", "pdf"]
+Format = Literal["auto", "jsonl", "warc", "arc", "parquet", "arrow", "csv", "text", "html", "pdf", "xlsx"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +41,8 @@ class ReaderConfig:
     """Key or column of the id; the default id is made of file name and position."""
     url_key: str = "url"
     """Key or column of the URL."""
+    sheet: str = added("")
+    """Name of the sheet of an Excel workbook; empty: the only visible one that has values."""
     metadata_keys: tuple[str, ...] | None = None
     """Keys or columns that become metadata; all if not given."""
     known_columns: tuple[str, ...] = added(())

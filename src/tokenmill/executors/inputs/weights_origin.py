@@ -1,5 +1,6 @@
 """The job, folder or revision that a command takes its weights from, and the weights that it passes over."""
 
+import re
 import shlex
 from dataclasses import dataclass
 
@@ -12,6 +13,7 @@ from tokenmill.executors.run_state import folders_of
 
 __all__ = ["WeightsOrigin", "find_origin", "refuse_adapter"]
 
+_SAVED_STEP = re.compile(r"/progress/(?:step|merged)-(\d+)$")
 _ADAPTER_CONFIG = "adapter_config.json"
 _WHOLE_WEIGHTS = (
     "model.safetensors",
@@ -44,7 +46,7 @@ class WeightsOrigin:
 def find_origin(place: str, url: str, port: str = "checkpoint") -> WeightsOrigin:
     """Return the origin of a model's weights.
 
-    Only a run that is named without a job can have a caveat, because only then is the choice not the user's.
+    A result that is named with its job has no caveat, because the choice is the user's.
 
     Args:
         place: the model as the user named it.
@@ -59,8 +61,21 @@ def find_origin(place: str, url: str, port: str = "checkpoint") -> WeightsOrigin
     if not job:
         return WeightsOrigin(description=url)
     description = f"the job {job} of {run}"
+    step = _SAVED_STEP.search(url)
+    if step and folders[job].manifest() is None:
+        return WeightsOrigin(
+            description=f"step {int(step[1]):,} of {description}",
+            caveat="the training is not finished",
+            fix=f"tokenmill resume {shlex.quote(run)}",
+        )
     if run != place:
         return WeightsOrigin(description=description)
+    return _find_origin_in_run(run, job, port, description)
+
+
+def _find_origin_in_run(run: str, job: str, port: str, description: str) -> WeightsOrigin:
+    """Return the origin of a run's last result, with a caveat if a later one is missing or an adapter."""
+    folders = folders_of(storage.absolute(run))
     if incomplete := [name for name, folder in folders.items() if folder.manifest() is None]:
         return WeightsOrigin(
             description=description,

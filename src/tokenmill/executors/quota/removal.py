@@ -43,7 +43,7 @@ JOB_FILE = "|".join(
         r"submissions/[^/]+/[^/]+\.out",  # a custom executor chooses the name
         r"exchange/[^/]+/(.+\.json|.*round-\d+/\d+\.bin)",
         r"flight_recorder/[^/]+/rank_\d+",
-        rf"progress/step-\d+/{CHECKPOINT_FILE}",
+        rf"progress/(step-\d+|merged-\d+(\.[0-9a-f]+)?)/{CHECKPOINT_FILE}",
         r"progress/(scored|written)/\d+/[\w-]+-\d+\.jsonl",
         r"(save|skip)-[0-9a-f]+\.request",
         r"(.+/)?\.[^/]+\.[0-9a-f]+\.partial",

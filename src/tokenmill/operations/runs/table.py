@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 
 from tokenmill.html import units
+from tokenmill.operations.runs.disk import measure_folders
 from tokenmill.operations.runs.listing import RunSummary
 from tokenmill.operations.tables import print_table
 
@@ -20,7 +21,13 @@ def run_label(summary: RunSummary) -> str:
 
 def print_runs(summaries: Sequence[RunSummary]) -> None:
     """Print a row for each run, and below them what the unfinished ones are doing."""
-    print_table(*_make_table(summaries))
+    columns, rows = _make_table(summaries)
+    # Not part of a summary, since every poll would have to list all files.
+    sizes = [measure_folders([summary.url]).num_bytes for summary in summaries]
+    if any(sizes):
+        columns.append("size")
+        rows = [[*row, units.size(size) if size else "-"] for row, size in zip(rows, sizes, strict=True)]
+    print_table(columns, rows)
     for summary in summaries:
         if note := summary.problem or summary.message:
             print(f"{run_label(summary)}: {_one_line(note)}")

@@ -50,6 +50,7 @@ from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
 from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.special import GENERATION_NAME, TOKENIZER_NAME, token_ids
 from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.checkpointing.compact import share_shards, stores_compactly, write_compact_shard
 from tokenmill.training.checkpointing.exportable import (
     check_export,
     check_exportable,
@@ -89,7 +90,8 @@ class ModelImportConfig:
     """Config of ``run_import``."""
 
     dtype: Dtype = "float32"
-    """Dtype of the checkpoint's weights; those that need more precision stay in float32."""
+    """Dtype of the checkpoint's weights; those that need more precision stay in float32. Weights that were
+    published in 16 bits take only that much on disk."""
     shard_bytes: int = 2_000_000_000
     """Bytes of weights per checkpoint file; this much is held in memory."""
     implementation: Literal["auto", "tokenmill", "transformers"] = added("auto")
@@ -153,7 +155,11 @@ def run_import(config: ModelImportConfig, task: Task) -> None:
     model, tokenizer = _open_pieces(task.inputs("model"), implementation=config.implementation)
     if model.config.transformers is not None:
         task.log.info("%s", model.config.transformers.describe())
-    publish_weights(task, *_imported(model, tokenizer, config.dtype), shard_bytes=config.shard_bytes)
+    weights, state = _imported(model, tokenizer, config.dtype)
+    written = publish_weights(
+        task, weights, state, shard_bytes=config.shard_bytes, is_compact=stores_compactly(task)
+    )
+    share_shards(task, written)
     for name, data in files_of(tokenizer).items():
         with task.output(f"tokenizer/{name}") as file:
             file.write(data)
@@ -218,8 +224,13 @@ def _open_pieces(
 
 
 def publish_weights(
-    task: Task, weights: Iterable[tuple[str, Tensor]], state: State, *, shard_bytes: int
-) -> None:
+    task: Task,
+    weights: Iterable[tuple[str, Tensor]],
+    state: State,
+    *,
+    shard_bytes: int,
+    is_compact: bool = False,
+) -> Checkpoint:
     """Write whole tensors as the output ``checkpoint``, holding those of one file at a time."""
     meter = task.progress_meter()
 
@@ -233,18 +244,26 @@ def publish_weights(
                 meter.update(f"{done / 1e6:,.0f} of {total / 1e6:,.0f} million parameters", done, total)
         meter.finish("writing the last file of the checkpoint")
 
-    written = write_checkpoint(storage.join(task.progress_url, "imported"), counted(), state, shard_bytes)
+    folder = storage.join(task.progress_url, "imported")
+    written = write_checkpoint(folder, counted(), state, shard_bytes, is_compact=is_compact)
     for name, url in written.files.items():
         task.adopt(url, f"checkpoint/{name}", sha256=written.sha256_of(name))
+    return written
 
 
 def write_checkpoint(
-    folder: str, weights: Iterable[tuple[str, Tensor]], state: State, shard_bytes: int
+    folder: str,
+    weights: Iterable[tuple[str, Tensor]],
+    state: State,
+    shard_bytes: int,
+    *,
+    is_compact: bool = False,
 ) -> Checkpoint:
     """Write whole tensors as a checkpoint, holding those of one file at a time."""
     storage.remove(storage.join(folder, checkpoint.INDEX_NAME))
     groups = enumerate(_split_into_shards(weights, shard_bytes))
-    shards = [checkpoint.write_shard(folder, number, boxes) for number, boxes in groups]
+    write = write_compact_shard if is_compact else checkpoint.write_shard
+    shards = [write(folder, number, boxes) for number, boxes in groups]
     checkpoint.write_index(folder, state, shards)
     return checkpoint.open_folder(folder)
 

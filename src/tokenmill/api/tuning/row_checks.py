@@ -1,0 +1,74 @@
+"""A first reading of a fine-tuning's rows, so that bad ones are found before the weights are needed."""
+
+import logging
+import tempfile
+from dataclasses import replace
+
+from tokenmill import config, storage
+from tokenmill.errors import FixScope, TokenmillError
+from tokenmill.executors.graph import Node, lay_out
+from tokenmill.executors.inputs.listing import needs_pin
+from tokenmill.executors.job import Piece, Recipe, Shard, Task
+from tokenmill.executors.ledger import input_files
+from tokenmill.executors.plan import InputFile
+from tokenmill.executors.ports import role_of_entry
+from tokenmill.executors.record.files import has_manifest
+
+__all__: list[str] = []
+
+_ENTRY = "tokenmill.alignment.prepare.run"
+_MAX_BYTES = 2_000_000
+"""Rows of up to so many bytes are all checked. Of more, the beginning is."""
+_MAX_FILES = 8
+_SAMPLE_TOKENS = 200_000
+_SAMPLE_BROKEN_SHARE = 0.5
+"""The beginning of an input says little about the rest, so it is refused only if most of it is malformed."""
+
+
+def check_rows(recipe: Recipe, run_dir: str) -> None:
+    """Raise the error that a job would have for its local rows, if it still waits for a model's import."""
+    if all(job.entry != _ENTRY for job in recipe.jobs):
+        return
+    run_url = storage.absolute(run_dir)
+    nodes = lay_out(recipe, run_url)
+    for node in nodes.values():
+        importer = nodes.get(node.job.inputs.get("tokenizer", "").partition(".")[0])
+        if node.job.entry != _ENTRY or importer is None or has_manifest(importer.folder.url):
+            continue
+        paths = node.sources["rows"].paths if "rows" in node.sources else ()
+        is_import = role_of_entry(importer.job.entry).name == "import"
+        if is_import and paths and not any(map(needs_pin, paths)):
+            _check_job(node, importer, run_url)
+
+
+def _check_job(node: Node, importer: Node, run_url: str) -> None:
+    from tokenmill.alignment.prepare import PrepareConfig, try_rows  # deferred: few recipes get here
+    from tokenmill.models.stored import find_model, load_own_tokenizer
+
+    source = importer.sources["model"]
+    model = find_model({file.name: file.url for file in input_files(source, "model", run_url)})
+    tokenizer = load_own_tokenizer(model) if model else None
+    if tokenizer is None:  # that of a GGUF file comes with its weights
+        return
+    job = node.job
+    options = config.build(PrepareConfig, job.config, f"jobs.{job.name}.config")
+    files = input_files(node.sources["rows"], "rows")
+    if sum(file.num_bytes for file in files) > _MAX_BYTES:
+        files = files[:_MAX_FILES]
+        share = max(_SAMPLE_BROKEN_SHARE, job.tolerance.broken_share)
+        job = replace(job, tolerance=replace(job.tolerance, broken_share=share))
+        options = replace(options, max_total_tokens=_SAMPLE_TOKENS)
+    shard = Shard(index=0, inputs={"rows": tuple(map(_first_piece, files, range(len(files))))})
+    silent = logging.Logger("rows", logging.CRITICAL)  # the job reports what it drops
+    with tempfile.TemporaryDirectory(prefix="tokenmill-rows-") as folder:
+        task = Task(job=job, shard=shard, num_shards=1, attempt="check", job_url=folder, log=silent)
+        try:
+            try_rows(options, task, tokenizer)
+        except TokenmillError as error:
+            error.scope_fix(FixScope(job=job.name))
+            raise
+
+
+def _first_piece(file: InputFile, index: int) -> Piece:
+    end = min(file.num_bytes, _MAX_BYTES)
+    return Piece(url=file.url, name=file.name, file_index=index, start=0, end=end, num_bytes=file.num_bytes)

@@ -1,0 +1,64 @@
+"""Imports that take little disk: weights in the dtype that they were published in, and shared between runs.
+
+The index still says float32, and ``Checkpoint.read`` returns that, so every reader computes the same bits.
+"""
+
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from tokenmill import checkpoint
+from tokenmill.checkpoint import Box, Checkpoint
+from tokenmill.executors.job import Task
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.quota.sharing import share_file
+from tokenmill.executors.record.files import is_run
+from tokenmill.executors.record.stored import read_record
+from tokenmill.executors.run_state import folders_of
+
+__all__: list[str] = []
+
+
+def stores_compactly(task: Task) -> bool:
+    """Return false if an earlier release began the job or its original, whose bytes are written again."""
+    folder = JobFolder(task.job_url)
+    original = read_record(folder.run_url).repeats if is_run(folder.run_url) else ""
+    if original and is_run(original):
+        folder = folders_of(original).get(task.job.name, folder)
+    return folder.revision > 3
+
+
+def write_compact_shard(folder_url: str, rank: int, boxes: dict[str, Box]) -> dict[str, Any]:
+    """As ``checkpoint.write_shard``, with 16 bits for each float32 matrix that they hold exactly.
+
+    The boxes are replaced one by one, so that no second copy is held.
+    """
+    narrowed = []
+    for name, box in boxes.items():
+        if box.values.dtype != torch.float32 or box.values.ndim < 2:
+            continue
+        for dtype in (torch.bfloat16, torch.float16):
+            values = box.values.to(dtype)
+            if _are_equal(values, box.values):
+                boxes[name] = replace(box, values=values)
+                narrowed.append(name)
+                break
+    entry = checkpoint.write_shard(folder_url, rank, boxes)
+    for name in narrowed:
+        entry["tensors"][name]["dtype"] = "float32"
+    return entry
+
+
+def _are_equal(narrow: torch.Tensor, wide: torch.Tensor) -> bool:
+    """Compare in parts, since an embedding may take gigabytes."""
+    parts = zip(narrow.flatten().split(1 << 20), wide.flatten().split(1 << 20), strict=True)
+    return all(torch.equal(ours.float(), theirs) for ours, theirs in parts)
+
+
+def share_shards(task: Task, written: Checkpoint) -> None:
+    """Replace the files of weights by hard links, where a run in the same folder has imported the same."""
+    for name, url in written.files.items():
+        sha256 = written.sha256_of(name)
+        if sha256 and (other := share_file(url, task.job_url, sha256)):
+            task.log.info("%s is shared with %s", name, other)

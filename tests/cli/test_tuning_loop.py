@@ -1,0 +1,133 @@
+"""The loop of a person who fine-tunes: edit rows, stop, try again, clean up."""
+
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from lib.alignment_jobs import ROWS, write_model, write_rows
+from safetensors.torch import load_file
+from typer.testing import CliRunner
+
+from tokenmill import checkpoint, recipes
+from tokenmill.api.tuning.threads import count_free_cores, with_threads
+from tokenmill.cli import app
+from tokenmill.executors.graph import lay_out
+from tokenmill.executors.run_state import folders_of
+from tokenmill.models.huggingface.convert import HfModel
+
+SETTINGS = [
+    "inputs+={model: published, conversations: rows.jsonl}",
+    "jobs.examples.config.chat_template=plain",
+    "jobs.sft.config+={num_steps: 2, checkpoint_every_steps: 1, learning_rate: 0.01, heldout_examples: 0}",
+]
+
+
+def invoke(*words, code=0):
+    done = CliRunner().invoke(app, list(map(str, words)))
+    assert done.exit_code == code, done.output
+    assert "unexpected" not in done.output
+    return " ".join(done.output.split())
+
+
+def tune(name, *settings, code=0):
+    options = [f"--set={each}" for each in (*SETTINGS, *settings)]
+    return invoke("run", "sft", "--run-dir", f"runs/{name}", "--executor", "local", *options, code=code)
+
+
+def add_rows(rows):
+    write_rows(Path("rows.jsonl"), [{"prompt": row["prompt"], "completion": row["chosen"]} for row in rows])
+
+
+def shard(name):
+    return Path(folders_of(f"runs/{name}")["import-model"].at("progress/imported/shard-00000.safetensors"))
+
+
+@pytest.fixture(autouse=True)
+def published(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_model(tmp_path)
+    add_rows(ROWS)
+    invoke("export", "model", "published", "--dtype", "bfloat16", "--tokenizer", "tokenizer.json")
+
+
+@pytest.mark.parametrize("lora", ["null", "{rank: 2, alpha: 6}"])
+def test_a_stopped_run_has_the_model_of_its_newest_checkpoint(lora):
+    """The first step of a constant schedule does not depend on the number of steps."""
+    common = f"jobs.sft.config+={{lora: {lora}, schedule: constant}}"
+    tune("one", common, "num_steps=1")
+    tune("two", common)
+    folder = Path(folders_of("runs/two")["sft"].url)
+    (folder / "manifest.json").unlink()
+    assert "not finished, and the weights are those of step 1 of" in invoke("export", "runs/two", "stopped")
+    expected = checkpoint.open_folder("runs/one/latest/sft/checkpoint")
+    torch.testing.assert_close(dict(HfModel("stopped").tensors()), expected.tensors())
+    assert HfModel("stopped").seq_len == expected.state.context_len
+    assert "step 1 of" in invoke("generate", "runs/two", "a")
+    shutil.rmtree(folder / "progress")
+    for words in (("export", "runs/two", "none"), ("generate", "runs/two", "a")):
+        printed = invoke(*words, code=1)
+        assert "only the untrained model" in printed
+        assert "import-model" not in printed
+
+
+def test_bad_rows_are_found_before_the_import():
+    Path("rows.jsonl").write_text('{"ask": "a", "reply": "b"}\n')
+    assert "jobs.examples.config.columns" in tune("bad", code=1)
+    assert not Path("runs/bad").exists()
+
+
+def test_imports_are_shared_and_gc_frees_what_can_go():
+    tune("a")
+    tune("b")
+    assert shard("a").samefile(shard("b"))
+    assert load_file(shard("a"))["model.embed.weight"].dtype == torch.bfloat16
+    imported = checkpoint.open_folder(str(shard("a").parent)).tensors()
+    wide = {name: value.float() for name, value in HfModel("published").tensors()}
+    torch.testing.assert_close(imported, wide, rtol=0, atol=0)
+    assert "shared" in invoke("gc", "runs", "--dry-run")
+    assert "size" in invoke("status", "runs")
+    shutil.rmtree("runs/a")
+    first = Path(folders_of("runs/b")["sft"].url)
+    add_rows(ROWS[:-1])
+    tune("b")
+    assert "runs --superseded" in invoke("gc", "runs")
+    invoke("gc", "runs", "--superseded", "--release", "--dry-run")
+    assert shard("b").exists()
+    (first / "notes.txt").write_text("mine")
+    Path("published").rename("moved")
+    assert "come back only if" in invoke("gc", "runs", "--superseded", "--release")
+    assert [path.name for path in first.iterdir()] == ["notes.txt"]
+    assert len(list(first.parent.iterdir())) == 4
+    assert shard("b").exists(), "it is the only copy"
+    Path("moved").rename("published")
+    assert json.loads(invoke("gc", "runs/b", "--release", "--json"))["released"][0]["job"] == "import-model"
+    assert not shard("b").exists()
+    invoke("export", "runs/b", "out")
+    add_rows(ROWS)
+    tune("b")
+    assert (first / "manifest.json").exists()
+    invoke("verify", "runs/b")
+
+
+def test_threads_are_a_share_of_the_cores_and_no_part_of_identities(monkeypatch, tmp_path):
+    def threads(recipe, run="runs/new"):
+        return [job.resources.threads for job in with_threads(recipe, run, 8).jobs if job.layout == "gang"]
+
+    recipe = recipes.load_recipe("sft", SETTINGS)
+    assert threads(recipe) == [8]
+    identities = [
+        lay_out(each, str(tmp_path))["sft"].identity for each in (recipe, with_threads(recipe, "x", 8))
+    ]
+    assert identities[0] == identities[1]
+    assert threads(recipes.load_recipe("sft", [*SETTINGS, "jobs.sft.resources.tasks=4"])) == [2]
+    assert threads(recipes.load_recipe("sft", [*SETTINGS, "jobs.sft.resources.gpus=1"])) == [0]
+    assert threads(replace(recipe, jobs=(*recipe.jobs, replace(recipe.jobs[-1], name="other")))) == [4, 4]
+    monkeypatch.setattr("tokenmill.system.count_cores", lambda: 8)
+    monkeypatch.setattr("tokenmill.system.read_core_quota", lambda: 0)
+    monkeypatch.setenv("OMP_NUM_THREADS", "3")
+    assert [count_free_cores("sft", given, 0) for given in ([], ["num_threads=1"])] == [3, 0]
+    tune("begun")
+    assert threads(recipe, "runs/begun") == [3]

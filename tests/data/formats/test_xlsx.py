@@ -1,0 +1,57 @@
+"""Excel workbooks give the rows that a spreadsheet program shows."""
+
+import datetime
+
+import openpyxl
+import pytest
+
+from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.errors import InputError
+from tokenmill.executors.job import Piece
+
+
+def read(path, account=None, **options):
+    size = path.stat().st_size
+    piece = Piece(url=str(path), name=path.name, file_index=0, start=0, end=size, num_bytes=size)
+    return list(read_documents([piece], ReaderConfig(**options), account))
+
+
+def test_cells_of_all_kinds(tmp_path):
+    book = openpyxl.Workbook()
+    rows = [
+        ["A title"],
+        [],
+        ["Text", "n"],
+        ['é; "a",\nb', 1],
+        [],
+        [0.1 + 0.2, 2],
+        [datetime.date(2024, 2, 1), 3],
+    ]
+    for row in [*rows, [0.15, 4], [501, 5], ["=1+1", 6], ["#REF!", 7]]:
+        book.active.append(row)
+    book.active["A8"].number_format = "0%"
+    book.active["A9"].number_format = "00000"
+    book.create_sheet("empty")
+    book.save(tmp_path / "a.xlsx")
+    account = Account()
+    documents = read(tmp_path / "a.xlsx", account)
+    assert [each.text for each in documents] == ['é; "a",\nb', "0.3", "2024-02-01", "15%", "00501"]
+    assert [each.metadata["n"] for each in documents] == [1, 2, 3, 4, 5]
+    assert account.broken == {"cell": 2}
+
+
+def test_no_sheet_is_passed_over_and_damage_is_named(tmp_path):
+    book = openpyxl.Workbook()
+    for sheet in (book.active, book.create_sheet("more")):
+        sheet.append(["text"])
+        sheet.append([sheet.title])
+    path = tmp_path / "a.xlsx"
+    book.save(path)
+    with pytest.raises(InputError, match=r"(?s)several sheets.*'Sheet', 'more'.*reader.sheet=NAME"):
+        read(path)
+    with pytest.raises(InputError, match="no such sheet"):
+        read(path, sheet="less")
+    assert [each.text for each in read(path, sheet="more")] == ["more"]
+    path.write_bytes(path.read_bytes()[:500])
+    with pytest.raises(InputError, match="a workbook cannot be read"):
+        read(path)
