@@ -70,9 +70,10 @@ def gc(
         results, failures = _collect_runs(urls, request) if urls else ([_collect_run(run_dir, request)], {})
     value = results[0] if not urls else {"dry_run": dry_run, "runs": results, "failures": failures}
     value["left"] = [asdict(file) for file in left.values()]
-    value["caches"] = {} if output.quiet else disk.measure_caches()
+    caches = {} if output.quiet else disk.measure_caches()
+    value["caches"] = caches
     quiet = "\n".join(orphan["url"] for result in results for orphan in result["orphans"])
-    output.show(value, lambda: _print_results(results, value["caches"], request, run_dir), quiet=quiet)
+    output.show(value, lambda: _print_results(results, caches, request, run_dir), quiet=quiet)
     _warn_of_left(left.values())
     if failures:
         raise typer.Exit(1)

@@ -27,8 +27,9 @@ from tokenmill.executors.run_state import folders_of, refuse_swept
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
 from tokenmill.inference.memory_check import check_memory
+from tokenmill.inference.newest_checkpoint import find_newest_checkpoint
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part, packed_gguf_model, whole_tensors
-from tokenmill.inference.unfinished_runs import find_newest_checkpoint, refuse_unfinished_training
+from tokenmill.inference.unfinished_runs import refuse_unfinished_training
 from tokenmill.kernels.cpu.panel_products import has_panel_kernels
 from tokenmill.models.by_name import fetch_model
 from tokenmill.models.gguf.reader import GgufModel

@@ -1,13 +1,12 @@
-"""A run that is named as a model, while its training has only checkpoints on the way."""
+"""The error for a run that is named as a model, while its training has only checkpoints on the way."""
 
 import shlex
 from collections.abc import Sequence
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, list_steps, step_folder
-from tokenmill.errors import FormatError, InputError
+from tokenmill.errors import InputError
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.run_state import (
     driver_of,
     find_replaced_folders,
@@ -16,81 +15,8 @@ from tokenmill.executors.run_state import (
     queue_of,
     skip_if_damaged,
 )
-from tokenmill.inference.merged_adapters import merge_adapters
 
 __all__: list[str] = []
-
-_CONVERSIONS = ("import", "new_tokens")
-"""Roles of the jobs that only prepare a model for a training."""
-
-
-def find_newest_checkpoint(run: str, place: str, job: str, last: str) -> str:
-    """Return the newest checkpoint of a run's last unfinished training; empty if a result is the model.
-
-    Args:
-        run: the run's folder.
-        place: the model as the user named it.
-        job: only this job; empty: any.
-        last: the last complete job with a checkpoint; empty if there is none.
-
-    Raises:
-        InputError: the only result is the untrained model, and its training has no usable checkpoint.
-    """
-    folders = folders_of(run, job)
-    names = list(folders)
-    later = names[names.index(last) + 1 :] if last else names
-    trainings = [name for name in later if folders[name].manifest() is None and _is_training(folders[name])]
-    for name in reversed(trainings):
-        if url := _find_model(folders[name]):
-            return url
-    if trainings and last and _is_untrained(folders[last]):
-        refuse_unfinished_training(run, place)
-        command = "status" if _may_be_running(run, folders[trainings[0]]) else "resume"
-        raise InputError(
-            f"the training {trainings[0]} is not complete",
-            where=place,
-            expected="its result, or a checkpoint",
-            got="only the untrained model",
-            fix=f"tokenmill {command} {shlex.quote(run)}",
-        )
-    return ""
-
-
-def _is_training(folder: JobFolder) -> bool:
-    """Return whether a job trains; an evaluation on several ranks is a gang too."""
-    if folder.job.layout != "gang" or not folder.job.entry.startswith("tokenmill."):
-        return bool(list_steps(folder.at("progress")))
-    return folder.job.entry.startswith(("tokenmill.alignment.", "tokenmill.training."))
-
-
-def _is_untrained(folder: JobFolder) -> bool:
-    # A custom entry is not imported for its role, since reading a run needs no trust.
-    entry = folder.job.entry
-    return entry.startswith("tokenmill.") and role_of_entry(entry).name in _CONVERSIONS
-
-
-def _find_model(folder: JobFolder) -> str:
-    """Return a training's newest checkpoint as a whole language model; empty if it cannot be one."""
-    root = folder.at("progress")
-    steps = list_steps(root)
-    if not steps:
-        return ""
-    url = step_folder(root, steps[-1])
-    if not any(".lora_" in name or name == "model.score.weight" for name in _list_tensors(url)):
-        return url
-    opened = checkpoint.open_folder(url)
-    # Adapters on NF4 have learned to correct the rounding of their training's own layers.
-    if "model.score.weight" in opened.names or opened.state.extra["config"].get("nf4"):
-        return ""
-    return merge_adapters(folder, opened) if storage.is_local(url) else ""
-
-
-def _list_tensors(url: str) -> list[str]:
-    """Return the names in a checkpoint; none if its index is damaged, which its loader reports."""
-    try:
-        return checkpoint.open_folder(url).names
-    except FormatError:
-        return []
 
 
 def refuse_unfinished_training(run: str, place: str, job: str = "") -> None:
@@ -116,7 +42,7 @@ def refuse_unfinished_training(run: str, place: str, job: str = "") -> None:
             note = ", with earlier options"
         else:
             continue
-        fix = f"tokenmill {'status' if _may_be_running(run, current) else 'resume'} {shlex.quote(run)}"
+        fix = f"tokenmill {'status' if may_be_running(run, current) else 'resume'} {shlex.quote(run)}"
         # The checkpoints of an alignment job hold only what it needs to resume, such as its adapters.
         if not current.job.entry.startswith("tokenmill.alignment."):
             fix = f"name that checkpoint as the model: {shlex.quote(step_folder(root, step))}; or {fix}"
@@ -149,7 +75,7 @@ def _read_saving_time(folder: JobFolder, checkpoint_url: str) -> float:
     return max((float(each["started"]) for each in attempts), default=0.0)
 
 
-def _may_be_running(run: str, folder: JobFolder) -> bool:
+def may_be_running(run: str, folder: JobFolder) -> bool:
     """Return whether a job may go on without ``resume``: under a driver, or detached in a queue."""
     if driver_of(run):
         return True

@@ -19,6 +19,8 @@ from tokenmill.executors.run_state import folders_of
 
 __all__: list[str] = []
 
+_PART_ROWS = 1024
+
 
 def stores_compactly(task: Task) -> bool:
     """Return false if an earlier release began the job or its original, whose bytes are written again."""
@@ -52,7 +54,7 @@ def write_compact_shard(folder_url: str, rank: int, boxes: dict[str, Box]) -> di
 
 def _are_equal(narrow: torch.Tensor, wide: torch.Tensor) -> bool:
     """Compare in parts, since an embedding may take gigabytes."""
-    parts = zip(narrow.flatten().split(1 << 20), wide.flatten().split(1 << 20), strict=True)
+    parts = zip(torch.split(narrow, _PART_ROWS), torch.split(wide, _PART_ROWS), strict=True)
     return all(torch.equal(ours.float(), theirs) for ours, theirs in parts)
 
 
