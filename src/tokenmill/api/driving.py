@@ -39,6 +39,7 @@ from tokenmill.api.placement import PlacementOptions, make_executor, save_placem
 from tokenmill.api.plan_view import show_plan
 from tokenmill.api.preparing import prepare_run
 from tokenmill.api.saved_command import SavedCommand, describe_command, save_command
+from tokenmill.api.tuning.threads import count_free_cores, with_threads
 from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import FixScope, JobError, StorageError
 from tokenmill.executors import secrets, worker
@@ -49,6 +50,7 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.polling import RunObserver
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.inputs.edits import follow_edits
 from tokenmill.executors.inputs.task_limit import describe_task_limits
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
@@ -80,6 +82,12 @@ ReleaseOption = Annotated[
         help="Store no rejected documents, and remove other intermediate data when its readers are complete.",
     ),
 ]
+KeepOption = Annotated[
+    bool,
+    typer.Option(
+        "--keep-old-inputs", help="Keep the finished work, although a small local input was edited."
+    ),
+]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,6 +99,7 @@ class RunMode:
     controller: ControllerOption = "process"
     hardware: HardwareOption = ""
     release: ReleaseOption = False
+    keep_old_inputs: KeepOption = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -132,18 +141,18 @@ def start_run(
     run: RecipeRun, manner: RunMode, placement: PlacementOptions, telling: NotifyOptions, output: Output
 ) -> None:
     """Check a loaded recipe against its inputs and its executor, then drive it or show its plan."""
+    run = _follow_edits(run, manner)
     run_dir = run.run_dir
-    changes = [] if run.is_recorded else changed_jobs(run.recipe, run_dir)
-    sys.stderr.writelines(f"{line}\n" for line in changes)
+    changes = _print_changes(run)
     executor = make_executor(placement, run_dir, only_look=manner.dry_run)
     if isinstance(executor, FreezesCode):
         executor.code.keeps_snapshot = run.keeps_code
     check_kind(manner.controller, executor)
-    _warn_of_stale_modules(run.recipe)
     loaded = run.recipe
     estimates: dict[str, JobEstimate] = {}
     if not run.is_recorded:
         loaded, estimates = fit_recipe(loaded, run.file, run_dir, manner.hardware, run.overrides)
+        loaded = _use_cores(loaded, run, executor, placement)
     if run.file or run.is_recorded:  # evaluate has no file, and names the weights itself
         print_commits(loaded, run_dir, output)
     warn_of_fabric_settings(loaded, run_dir, executor)
@@ -179,6 +188,33 @@ def start_run(
         raise
     if detach:
         leave_run(run_dir, manner.controller, executor)
+
+
+def _follow_edits(run: RecipeRun, manner: RunMode) -> RecipeRun:
+    recipe = follow_edits(
+        run.recipe,
+        run.run_dir,
+        lambda line: print(line, file=sys.stderr),
+        keeps_old=manner.keep_old_inputs,
+        is_resume=run.is_recorded,
+    )
+    return replace(run, recipe=recipe)
+
+
+def _print_changes(run: RecipeRun) -> list[str]:
+    """Print and return the changes of configs since the run was last started, and warn of stale modules."""
+    changes = [] if run.is_recorded else changed_jobs(run.recipe, run.run_dir)
+    sys.stderr.writelines(f"{line}\n" for line in changes)
+    _warn_of_stale_modules(run.recipe)
+    return changes
+
+
+def _use_cores(recipe: Recipe, run: RecipeRun, executor: Executor, placement: PlacementOptions) -> Recipe:
+    if not run.file:  # a repetition has the threads of its original
+        return recipe
+    is_here = executor.name in ("local", "processes")
+    num_cores = count_free_cores(run.file, run.overrides, placement.workers) if is_here else 0
+    return with_threads(recipe, run.run_dir, num_cores)
 
 
 def _show_dry_run(

@@ -35,7 +35,7 @@ from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.quota.layout import output_subfolder, reference_to
 from tokenmill.executors.record.fields import RunChoices
 from tokenmill.telemetry import Counters, ProgressMeter, Report
-from tokenmill.values import added, check_range
+from tokenmill.values import added, added_mapping, check_range
 
 __all__ = [
     "GangPart",
@@ -158,6 +158,9 @@ class Resources:
     """Name among the site's ``sections`` that places this job; empty: it is placed as a CPU or a GPU job."""
     gpu_check_seconds: float = added(30.0)
     """Time that one call of the driver may take when a gang checks its GPUs' health; 0: NVML is not asked."""
+    threads: int = added(0)
+    """CPU threads per rank of a fine-tuning whose ``num_threads`` is 1; 0: on this machine its share of the
+    cores, and on a cluster one."""
 
     def __post_init__(self) -> None:
         check_range(self, "tasks", "cpus", "gpus", "memory_bytes", "time_seconds", at_least=0)
@@ -175,7 +178,7 @@ class Resources:
                 "of ranks is part of its identity",
             )
         check_range(self, "segments", at_least=1)
-        check_range(self, "tasks_per_node", "spare_nodes", at_least=0)
+        check_range(self, "tasks_per_node", "spare_nodes", "threads", at_least=0)
         check_range(self, "gpu_check_seconds", at_least=0, at_most=3600)
         check_range(self, "node_groups", at_least=1)
         object.__setattr__(self, "node_groups", tuple(self.node_groups))
@@ -295,7 +298,7 @@ class Job:
     def recorded(self) -> dict[str, Any]:
         """Return the values for a run folder, without the empty ones that earlier releases would refuse."""
         values = {key: value for key, value in asdict(self).items() if value or key != "allow_modules"}
-        for key in ("section", "gpu_check_seconds"):
+        for key in ("section", "gpu_check_seconds", "threads"):
             if getattr(self.resources, key) == getattr(Resources, key):
                 del values["resources"][key]
         return values
@@ -308,6 +311,16 @@ class Result:
     folder: str
     identity: str
     port: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class InputContents:
+    """The content of a run's small local inputs, each by its ``graph.content_key``."""
+
+    first: Mapping[str, str]
+    """The digest of the content that an input had when the run first read it."""
+    verified: tuple[str, ...]
+    """The inputs whose present content is known to be the one of the recipe's jobs."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -336,6 +349,10 @@ class Recipe:
     """Variables, files and digests of webhooks' URLs, which tasks hide; a run adds them to those it has."""
     choices: RunChoices | None = field(default=None, compare=False)
     """Set when it is loaded for a run folder, whose driver records them; None: a run keeps those it has."""
+    edits: Mapping[str, str] = added_mapping()
+    """The digest of each small local input that was edited during the run; it is part of identities."""
+    contents: InputContents | None = field(default=None, compare=False)
+    """Set when its inputs are compared with those of a run; None: a run keeps its record."""
 
     def __post_init__(self) -> None:
         names = [job.name for job in self.jobs]

@@ -42,7 +42,7 @@ def refuse_unfinished_training(run: str, place: str, job: str = "") -> None:
             note = ", with earlier options"
         else:
             continue
-        fix = f"tokenmill {'status' if _may_be_running(run, current) else 'resume'} {shlex.quote(run)}"
+        fix = f"tokenmill {'status' if may_be_running(run, current) else 'resume'} {shlex.quote(run)}"
         # The checkpoints of an alignment job hold only what it needs to resume, such as its adapters.
         if not current.job.entry.startswith("tokenmill.alignment."):
             fix = f"name that checkpoint as the model: {shlex.quote(step_folder(root, step))}; or {fix}"
@@ -75,7 +75,7 @@ def _read_saving_time(folder: JobFolder, checkpoint_url: str) -> float:
     return max((float(each["started"]) for each in attempts), default=0.0)
 
 
-def _may_be_running(run: str, folder: JobFolder) -> bool:
+def may_be_running(run: str, folder: JobFolder) -> bool:
     """Return whether a job may go on without ``resume``: under a driver, or detached in a queue."""
     if driver_of(run):
         return True
