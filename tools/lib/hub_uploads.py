@@ -12,13 +12,13 @@ from urllib.parse import quote, unquote
 from lib.web_mock import HubMock, Reply
 
 _ACTION = re.compile(
-    r"(?:/api)?/(datasets/[^/]+/[^/]+?)(?:/(preupload|commit)/([^/]+)|\.git/info/lfs/objects/batch)"
+    r"(?:/api)?/(?:models/)?((?:datasets/)?[^/]+/[^/]+?)(?:/(preupload|commit)/([^/]+)|\.git/info/lfs/objects/batch)"
 )
 _LICENCES = ("apache-2.0", "mit", "cc-by-4.0", "odc-by", "other")
 
 
 class WritableHub(HubMock):
-    """A Hub that takes data sets from a client with its ``token``.
+    """A Hub that takes data sets and models from a client with its ``token``.
 
     Attributes:
         created: repository -> whether it is private.
@@ -35,6 +35,14 @@ class WritableHub(HubMock):
         """Return the files of a branch's latest commit."""
         top = self.root / repository / (self.root / repository / quote(branch, safe="")).read_text()
         return {str(path.relative_to(top)): path.read_bytes() for path in top.rglob("*") if path.is_file()}
+
+    def route(self, target: str, headers: Mapping[str, str]) -> Reply:
+        """As ``HubMock``; the description of a repository says whether it is private."""
+        reply = super().route(target, headers)
+        repository = target.partition("?")[0].removeprefix("/api/").removeprefix("models/")
+        if reply.status == 200 and repository in self.created:
+            return _json(json.loads(reply.body) | {"private": self.created[repository]})
+        return reply
 
     def receive(self, target: str, headers: Mapping[str, str], body: bytes) -> Reply | None:
         """Return the response to an upload; None for other requests."""
@@ -54,7 +62,9 @@ class WritableHub(HubMock):
         return self.fault(target, 0) or action(match[1], unquote(match[3] or ""), body)
 
     def _create(self, asked: Mapping[str, Any]) -> Reply:
-        repository = f"{asked['type']}s/{asked['organization']}/{asked['name']}"
+        repository = f"{asked['organization']}/{asked['name']}"
+        if asked.get("type") == "dataset":
+            repository = f"datasets/{repository}"
         exists = (self.root / repository).exists()
         if not exists:
             self.created[repository] = bool(asked.get("private")) or asked.get("visibility") == "private"
@@ -65,7 +75,7 @@ class WritableHub(HubMock):
         files = self.files(repository, branch)
         rows = []
         for path in (file["path"] for file in json.loads(body)["files"]):
-            mode = "lfs" if path.endswith(".parquet") else "regular"
+            mode = "lfs" if path.endswith((".parquet", ".safetensors", ".gguf")) else "regular"
             data = files.get(path, b"")
             blob = hashlib.sha1(b"blob %d\0%s" % (len(data), data), usedforsecurity=False)
             oid = (hashlib.sha256(data) if mode == "lfs" else blob).hexdigest() if path in files else None

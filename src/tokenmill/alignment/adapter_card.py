@@ -2,11 +2,12 @@
 
 import json
 from collections.abc import Mapping
-from pathlib import PurePath
+from typing import Any
 
 from tokenmill.alignment.adapters import CONFIG_NAME, WEIGHTS_NAME
 from tokenmill.alignment.new_tokens import TOKENS_NAME
 from tokenmill.tokens.special import parse_companion
+from tokenmill.training.checkpointing import model_card
 
 __all__ = ["build_card"]
 
@@ -16,7 +17,7 @@ if len(tokenizer) > model.get_input_embeddings().num_embeddings:  # the adapter 
 """
 
 
-def build_card(files: Mapping[str, bytes], where: str) -> bytes:
+def build_card(files: Mapping[str, bytes], where: str, tuning: Mapping[str, Any] | None = None) -> bytes:
     """Return the ``README.md`` for an adapter's files, given by name; raises FormatError if it is damaged."""
     options = parse_companion(CONFIG_NAME, files[CONFIG_NAME], where)
     base = str(options.get("base_model_name_or_path") or "")
@@ -24,27 +25,21 @@ def build_card(files: Mapping[str, bytes], where: str) -> bytes:
     if revision := options.get("revision"):
         arguments += f", revision={json.dumps(revision)}"
     loader = "AutoModelForImageTextToText" if _is_multimodal(files[WEIGHTS_NAME]) else "AutoModelForCausalLM"
-    # The Hub refuses a card whose base_model is a path.
-    metadata = f"base_model: {base}\n" if base and not PurePath(base).is_absolute() else ""
     subject = f"`{base}`" if base else "BASE_MODEL, a Hugging Face folder of the model that it was trained on"
     resize = _RESIZE if TOKENS_NAME in files else ""
-    return f"""---
-library_name: peft
-{metadata}tags: [lora]
----
-
-A LoRA adapter for {subject}.
-Exported with tokenmill.
-
-```python
+    usage = f"""```python
 from peft import PeftModel
 from transformers import {loader}, AutoTokenizer
 
 tokenizer = AutoTokenizer.from_pretrained("PATH_OF_THIS_FOLDER")
 model = {loader}.from_pretrained({arguments})
 {resize}model = PeftModel.from_pretrained(model, "PATH_OF_THIS_FOLDER")
-```
-""".encode()
+```"""
+    origin = {"base": {"name": base, "revision": revision}}
+    metadata = {"library_name": "peft", "tags": ["lora"]}
+    return model_card.build_card(
+        f"A LoRA adapter for {subject}.", usage, metadata, {**(tuning or {}), **origin}
+    )
 
 
 def _is_multimodal(weights: bytes) -> bool:

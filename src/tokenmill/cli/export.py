@@ -1,8 +1,12 @@
 """``tokenmill export``: the recipe ``export`` in this process, for a model under any of its names."""
 
+import contextlib
 import shlex
+import signal
 import tempfile
-from dataclasses import asdict
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -28,84 +32,189 @@ if TYPE_CHECKING:  # --help works without the extras, so functions import what n
 
 __all__ = ["export"]
 
-_EXPORTED = r".+\.(safetensors|gguf|json|jinja|model)|README\.md"
+_EXPORTED = r".+\.(safetensors|gguf|json|jinja|model)|README\.md|Modelfile"
 """Pattern of the files of an export; a user may have put others into the folder meanwhile."""
-_FORMATS = ("folder", "adapter", "gguf")
+_FORMATS = ("folder", "adapter", "gguf", "ollama")
+_Writer = Callable[[str, str], "ExportedModel"]
+"""Exports into a folder, given that and the name for a GGUF file."""
 
 
 @command
 def export(
     model: ModelArgument,
-    folder: Annotated[str, typer.Argument(help="A new or empty folder, or a new file NAME.gguf.")],
+    folder: Annotated[
+        str, typer.Argument(help="A new or empty folder, a new file NAME.gguf, or hf://OWNER/NAME.")
+    ],
     kind: Annotated[
         str,
-        typer.Option("--format", help="folder (Hugging Face), adapter (PEFT) or gguf; by default by name."),
+        typer.Option(
+            "--format", help="folder (Hugging Face), adapter (PEFT), gguf or ollama; by default by name."
+        ),
     ] = "",
     dtype: Annotated[
         str,
         typer.Option(
             "--dtype",
-            help="auto (no rounding), float32, bfloat16, nf4; for GGUF also q8_0, q5_0, q4_1, q4_0.",
+            help="auto (no rounding), float32, bfloat16, nf4; for GGUF also q8_0, q5_0, q4_1, q4_0, "
+            "and by llama-quantize q6_k, q5_k_m, q4_k_m, q3_k_m.",
         ),
     ] = "auto",
     tokenizer: Annotated[
         str, typer.Option("--tokenizer", metavar="FILE", help="Its tokenizer, if it has none beside it.")
     ] = "",
     *,
+    public: Annotated[
+        bool, typer.Option("--public", help="Let everyone read the repository on the Hub.")
+    ] = False,
     output: Output,
 ) -> None:
-    """Write a model as a Hugging Face folder, a LoRA adapter or a GGUF file."""
-    from tokenmill.training.checkpointing.pretrained import GGUF_NAME, ModelExportConfig
-
+    """Write a model as a Hugging Face folder, a LoRA adapter or a GGUF file, for Ollama or to the Hub."""
     url, is_file = storage.absolute(folder).rstrip("/"), folder.endswith(".gguf")
     kind = kind or ("gguf" if is_file else "folder")
-    _check_target(url, kind, is_file=is_file)
+    _check_target(url, kind, is_file=is_file, public=public)
     port = "adapter" if kind == "adapter" else "checkpoint"
     source = _source(model, port)
     if not output.json:  # its value names the source
         print_origin(find_origin(model, source, port), output)
+    write = _choose_writer(source, model, kind, dtype, tokenizer, output, is_upload=storage.is_hub(url))
+    with _interrupted_by_sigterm():
+        if storage.is_hub(url):
+            done, num_bytes = _upload(write, url, public=public)
+        else:
+            done, num_bytes = _store(write, url, is_file=is_file)
+    lines = [f"{source} -> {folder}: {kind}, {done.dtype}, {num_bytes / 1e6:,.1f} MB"]
+    lines += _advise(done, kind, folder)
+    warnings = _list_warnings(done)
+    value = {"source": source, "url": url, "format": kind, "num_bytes": num_bytes, **asdict(done)}
+    output.show(value, lambda: print("\n".join(lines + warnings)), quiet=url)
+    if output.quiet and warnings:
+        typer.echo("\n".join(warnings), err=True)
+
+
+def _advise(done: "ExportedModel", kind: str, folder: str) -> list[str]:
+    """Return the lines that say how to use an export, and what its answers are worth."""
+    lines = []
+    if kind == "ollama" and storage.is_local(folder):
+        lines.append(f"next: ollama create NAME -f {shlex.quote(storage.join(folder, 'Modelfile'))}")
+    elif kind == "gguf":
+        lines.append(
+            "For Ollama, which does not read this file's chat template, export with --format ollama."
+        )
+    if done.kept_answers:
+        lines.append(done.kept_answers)
+    if done.note and not done.loses_training:
+        lines.append(done.note)
+    return lines
+
+
+def _list_warnings(done: "ExportedModel") -> list[str]:
+    texts = [*done.warnings, done.note] if done.loses_training else done.warnings
+    return [f"warning: {text}" for text in texts]
+
+
+def _choose_writer(
+    source: str, model: str, kind: str, dtype: str, tokenizer: str, output: Output, *, is_upload: bool
+) -> _Writer:
+    """Return the function that exports; the options are checked now, before anything is created."""
+    from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer
+    from tokenmill.training.checkpointing.exportable import check_format
+    from tokenmill.training.checkpointing.pretrained import ModelExportConfig
+
+    if kind == "adapter":
+        return lambda folder, _: _copy_adapter(source, model, folder, dtype, tokenizer)
+    values = {"format": kind, "dtype": dtype, "gguf_card": is_upload}
+    options = config.build(ModelExportConfig, values, "tokenmill export")
+    check_format(options, "--")
+    if dtype in K_QUANTS:
+        find_quantizer(dtype, "--")
+    meter = None if output.quiet or output.json else ProgressMeter(_print_progress)
+    return lambda folder, name: _convert(options, source, model, folder, name, tokenizer, meter)
+
+
+@contextlib.contextmanager
+def _interrupted_by_sigterm() -> Iterator[None]:
+    """Treat SIGTERM as Ctrl-C, so that temporary and partial files are removed."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+def _store(write: _Writer, url: str, *, is_file: bool) -> tuple["ExportedModel", int]:
+    """Export to a folder or a file; returns the result and its bytes."""
+    from tokenmill.training.checkpointing.pretrained import GGUF_NAME
+
     parent, _, name = url.rpartition("/") if is_file else (url, "", GGUF_NAME)
     try:
-        if kind == "adapter":
-            done = _copy_adapter(source, model, url, dtype, tokenizer)
-        else:
-            options = config.build(ModelExportConfig, {"format": kind, "dtype": dtype}, "tokenmill export")
-            meter = None if output.quiet or output.json else ProgressMeter(_print_progress)
-            done = _convert(options, source, model, parent, name, tokenizer, meter)
+        done = write(parent, name)
     except BaseException:  # or the same command would be refused
         if is_file:
             storage.remove(url)
         else:
             Remover(url, _EXPORTED, is_state=True).remove_all(storage.list_names(url))
         raise
-    num_bytes = sum(storage.list_files(storage.join(parent, each))[0].num_bytes for each in done.names)
-    lines = [f"{source} -> {folder}: {kind}, {done.dtype}, {num_bytes / 1e6:,.1f} MB"]
-    lines += [f"{'warning: ' * done.loses_training}{done.note}"] * bool(done.note)
-    value = {"source": source, "url": url, "format": kind, "num_bytes": num_bytes, **asdict(done)}
-    output.show(value, lambda: print("\n".join(lines)), quiet=url)
-    if output.quiet and done.loses_training:
-        typer.echo(lines[-1], err=True)
+    return done, sum(storage.list_files(storage.join(parent, each))[0].num_bytes for each in done.names)
+
+
+def _upload(write: _Writer, url: str, *, public: bool) -> tuple["ExportedModel", int]:
+    """Export to a repository of the Hub, in one commit; returns the result and its bytes.
+
+    A repeated export has the same bytes, so the Hub asks only for the files that have not arrived.
+    """
+    from tokenmill.object_store.hub_upload import HubUpload
+    from tokenmill.training.checkpointing.model_card import CARD_NAME, PLACE
+
+    upload = HubUpload(url, contextlib.nullcontext, is_model=True)
+    # The Hub puts .gitattributes into every new repository.
+    if names := set(upload.create(private=not public)) - {".gitattributes"}:
+        raise _overwrite_error(url, names)
+    if upload.is_private() == public:
+        raise ConfigError(
+            f"the repository exists, and is {'private' if public else 'public'}",
+            where=url,
+            fix=f"{'leave --public out' if public else 'add --public'}, or name another repository",
+        )
+    with tempfile.TemporaryDirectory(prefix="tokenmill-upload-") as temporary:
+        done, num_bytes = _store(
+            lambda folder, _: write(folder, f"{upload.name.partition('/')[2]}.gguf"), temporary, is_file=False
+        )
+        files = {name: storage.join(temporary, name) for name in done.names}
+        card = storage.read_bytes(files.pop(CARD_NAME)).replace(PLACE.encode(), upload.name.encode())
+        upload.upload(files, card, stale=(), report=lambda _: None)
+    return done, num_bytes
 
 
 def _print_progress(text: str, left_seconds: float | None, share: float | None) -> None:
     typer.echo(text if left_seconds is None else f"{text}, {rough_duration(left_seconds)} left", err=True)
 
 
-def _check_target(url: str, kind: str, *, is_file: bool) -> None:
-    """Refuse an unknown format, and a place that holds anything."""
+def _check_target(url: str, kind: str, *, is_file: bool, public: bool) -> None:
+    """Refuse an unknown format, and a place that holds anything; ``_upload`` checks a repository."""
     if kind not in _FORMATS:
         raise config.unknown("format", kind, _FORMATS, "--format")
     if is_file and kind != "gguf":
         raise ConfigError("the name of a GGUF file", where=url, expected=f"a folder for --format {kind}")
+    if storage.is_hub(url):
+        return
+    if public:
+        raise ConfigError("--public is for the Hub", where=url, expected="hf://OWNER/NAME")
     names = storage.list_names(url)
     if names or storage.list_files(url):
-        raise IdentityError(
-            "an export overwrites nothing",
-            where=url,
-            expected="a new name, or an empty folder",
-            got=", ".join(sorted(names)[:5]) or "a file",
-            fix="name another place, or remove this one",
-        )
+        raise _overwrite_error(url, names)
+
+
+def _overwrite_error(url: str, names: Iterable[str]) -> IdentityError:
+    return IdentityError(
+        "an export overwrites nothing",
+        where=url,
+        expected="a new name, or an empty folder",
+        got=", ".join(sorted(names)[:5]) or "a file",
+        fix="name another place, or remove this one",
+    )
 
 
 def _source(model: str, port: str) -> str:
@@ -149,14 +258,21 @@ def _convert(
     """Export a checkpoint; an external model becomes one in a temporary folder."""
     from tokenmill import checkpoint
     from tokenmill.inference.loading import tokenizer_of
+    from tokenmill.inference.quantization.kept_answers import describe_kept_answers
+    from tokenmill.models.gguf.k_quants import K_QUANTS
+    from tokenmill.models.gguf.writer import PACKED
+    from tokenmill.training.checkpointing.model_card import read_tuning
     from tokenmill.training.checkpointing.pretrained import export_model, import_model
 
     names = [] if source.endswith(".gguf") else storage.list_names(source)
     if checkpoint.INDEX_NAME in names:
         own = tokenizer_of(source, model, tokenizer)
-        return export_model(
-            options, checkpoint.open_folder(source), own, folder, gguf_name=gguf_name, meter=meter
-        )
+        opened = checkpoint.open_folder(source)
+        done = export_model(options, opened, own, folder, gguf_name=gguf_name, meter=meter)
+        if done.dtype not in PACKED + K_QUANTS:
+            return done
+        kept = describe_kept_answers(storage.join(folder, gguf_name), read_tuning(opened.state.extra))
+        return replace(done, kept_answers=kept)
     refuse_adapter(source, model)
     urls = [storage.join(source, name) for name in names] or parts_of(source)
     pieces = [
@@ -179,10 +295,12 @@ def _convert(
 
 def _copy_adapter(source: str, model: str, folder: str, dtype: str, tokenizer: str) -> "ExportedModel":
     """Copy an adapter, with a model card and the tokenizer and chat template that it was trained with."""
+    from tokenmill import checkpoint
     from tokenmill.alignment import adapters
     from tokenmill.alignment.adapter_card import build_card
     from tokenmill.alignment.new_tokens import TOKENS_NAME
     from tokenmill.inference.loading import tokenizer_of
+    from tokenmill.training.checkpointing.model_card import read_tuning
     from tokenmill.training.checkpointing.pretrained import ExportedModel, files_of
 
     if dtype != "auto":
@@ -198,7 +316,11 @@ def _copy_adapter(source: str, model: str, folder: str, dtype: str, tokenizer: s
     files = files_of(tokenizer_of(source, model, tokenizer))
     listed = [name for name in storage.list_names(source) if name in (*names, TOKENS_NAME)]
     files |= {name: storage.read_bytes(storage.join(source, name)) for name in listed}
-    files["README.md"] = build_card(files, storage.join(source, adapters.CONFIG_NAME))
+    merged = storage.join(source.rpartition("/")[0], "checkpoint")  # only this records the fine-tuning
+    tuning = None
+    if source.endswith("/adapter") and storage.exists(storage.join(merged, checkpoint.INDEX_NAME)):
+        tuning = read_tuning(checkpoint.open_folder(merged).state.extra)
+    files["README.md"] = build_card(files, storage.join(source, adapters.CONFIG_NAME), tuning)
     for name, data in files.items():
         storage.write_atomic(storage.join(folder, name), data)
     return ExportedModel(names=tuple(files), dtype="as trained")

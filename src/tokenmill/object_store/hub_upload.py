@@ -1,4 +1,4 @@
-"""Uploads to a data set of the Hugging Face Hub, through ``huggingface_hub``.
+"""Uploads to a data set or a model of the Hugging Face Hub, through ``huggingface_hub``.
 
 The Hub limits the commits of an hour, and a commit of very many files times out. Files that the repository
 has already are neither sent nor committed again, so an interrupted upload continues.
@@ -14,40 +14,66 @@ from tokenmill.object_store.hub import HubPath, import_library
 __all__ = ["FILES_PER_COMMIT", "HubUpload"]
 
 FILES_PER_COMMIT = 100
+_DATASET_FIXES = {
+    "again": "tokenmill resume RUN",
+    "card": "for a licence, run again with --set jobs.JOB.config.licence=IDENTIFIER",
+    "name": "check the name and the branch in jobs.JOB.config.folder, and jobs.JOB.config.licence",
+    "network": "tokenmill resume RUN continues; with --executor local if the nodes have no internet",
+}
+_MODEL_FIXES = {
+    "again": "repeat the command",
+    "card": "export into a folder, correct its README.md, and run hf upload OWNER/NAME FOLDER --private",
+    "name": "check the name and the branch",
+    "network": "repeat the command; files that have arrived are not sent again",
+}
 
 
 class HubUpload:
-    """A folder of a data set's repository.
+    """A folder of a repository.
 
     Args:
         url: ``hf://datasets/OWNER/NAME``, optionally with ``@BRANCH`` and ``/FOLDER``.
         open_source: returns the local path of a URL, or the opened file.
+        is_model: the URL is ``hf://OWNER/NAME``, and the upload is that of ``tokenmill export``.
 
     Raises:
-        ConfigError: the URL names a model.
+        ConfigError: the URL names the other kind of repository.
         InputError: the Hub refuses.
         NetworkError: it is out of reach or busy.
     """
 
     def __init__(
-        self, url: str, open_source: Callable[[str], contextlib.AbstractContextManager[str | BinaryIO]]
+        self,
+        url: str,
+        open_source: Callable[[str], contextlib.AbstractContextManager[str | BinaryIO]],
+        *,
+        is_model: bool = False,
     ) -> None:
         self._place = HubPath.of(url)
-        if not self._place.is_dataset:
+        if is_model and (self._place.is_dataset or self._place.path):
+            raise ConfigError("not the name of a model", where=url, expected="hf://OWNER/NAME")
+        if not is_model and not self._place.is_dataset:
             raise ConfigError("not the name of a data set", where=url, expected="hf://datasets/OWNER/NAME")
         self.name = self._place.repository.removeprefix("datasets/")
         self._open_source = open_source
         self._library = import_library()
         self._api = self._library.HfApi()
         self._prefix = f"{self._place.path}/" if self._place.path else ""
-        self._options = {"repo_type": "dataset", "revision": self._place.revision or None}
+        self._kind = "model" if is_model else "dataset"
+        self._fixes = _MODEL_FIXES if is_model else _DATASET_FIXES
+        self._options = {"repo_type": self._kind, "revision": self._place.revision or None}
 
     def create(self, *, private: bool) -> list[str]:
         """Create the repository unless it exists; returns the paths of the folder's files."""
         with self._explained():
-            self._api.create_repo(self.name, repo_type="dataset", private=private, exist_ok=True)
+            self._api.create_repo(self.name, repo_type=self._kind, private=private, exist_ok=True)
             paths = self._api.list_repo_files(self.name, **self._options)
         return [path.removeprefix(self._prefix) for path in paths if path.startswith(self._prefix)]
+
+    def is_private(self) -> bool:
+        """Return whether the repository, which exists, is private."""
+        with self._explained():
+            return bool(self._api.repo_info(self.name, **self._options).private)
 
     def upload(
         self, files: Mapping[str, str], card: bytes, stale: Sequence[str], report: Callable[[int], None]
@@ -78,7 +104,7 @@ class HubUpload:
         with self._explained():
             response = client.get_session().post(
                 f"{self._api.endpoint}/api/validate-yaml",
-                json={"content": card.decode(), "repoType": "dataset"},
+                json={"content": card.decode(), "repoType": self._kind},
                 headers=client.build_hf_headers(),
             )
             if response.status_code == 400:
@@ -88,7 +114,7 @@ class HubUpload:
                     where=self._place.url,
                     expected="values that the Hub knows, such as the licence odc-by",
                     got="; ".join(str(error.get("message")) for error in errors) or response.text,
-                    fix="for a licence, run again with --set jobs.JOB.config.licence=IDENTIFIER",
+                    fix=self._fixes["card"],
                 )
             client.hf_raise_for_status(response)
 
@@ -106,12 +132,12 @@ class HubUpload:
     def _translate(self, error: BaseException) -> TokenmillError:
         status = getattr(getattr(error, "response", None), "status_code", 0)
         if self._library.constants.HF_HUB_OFFLINE:
-            fix = "unset HF_HUB_OFFLINE; then tokenmill resume RUN"
+            fix = f"unset HF_HUB_OFFLINE; then {self._fixes['again']}"
         elif status in (401, 403):
-            fix = "hf auth login, or export HF_TOKEN=TOKEN, with the right to write; tokenmill resume RUN"
+            fix = f"hf auth login, or export HF_TOKEN=TOKEN, with the right to write; {self._fixes['again']}"
         elif isinstance(error, ValueError) or status in (400, 402, 404, 413, 422):
-            fix = "check the name and the branch in jobs.JOB.config.folder, and jobs.JOB.config.licence"
+            fix = self._fixes["name"]
         else:
-            fix = "tokenmill resume RUN continues; with --executor local if the nodes have no internet"
+            fix = self._fixes["network"]
             return NetworkError("the upload has failed", where=self._place.url, got=repr(error), fix=fix)
         return InputError("the Hub refuses the upload", where=self._place.url, got=str(error), fix=fix)

@@ -17,6 +17,7 @@ from tokenmill.data.publishing.history import History, PastJob, public_name
 from tokenmill.data.publishing.survey import Survey
 from tokenmill.executors.ports import entry_name
 from tokenmill.html import units
+from tokenmill.html.markdown import escape_markdown
 from tokenmill.object_store.hub import HubPath
 from tokenmill.operations.funnel import blocks_of
 from tokenmill.operations.report_sections.consent import SIGNALS, count_dropped
@@ -28,8 +29,6 @@ _MAX_REASONS = 3
 _MAX_LISTED = 24
 _MIN_LANGUAGE_SHARE = 0.01
 _SIZES = ("1K", "10K", "100K", "1M", "10M", "100M", "1B", "10B", "100B", "1T")
-_MARKUP = re.compile(r"[\\`*\[\]<>|&~$#]|(?<![^\W_])_|_(?![^\W_])|^[-+=]")
-_LIST_NUMBER = re.compile(r"^\d+(?=[.)](?: |$))")
 _PLAIN_SETTING = re.compile(r"[\w.+-]{1,32}")
 _PRIVATE_KEY = re.compile(r"secret|password|credential|api_?key|salt|auth|(^|_)(token|host|endpoint)$")
 _WIRING = re.compile(r"kind|reader|writer|blocks|(.*_)?(input|port|files|replacements)")
@@ -140,14 +139,16 @@ def _front_matter(facts: CardFacts) -> dict[str, Any]:
 
 def _summary(facts: CardFacts) -> Iterator[str]:
     total = facts.survey.counts["total"]
-    yield f"# {_escape(facts.title)}"
-    yield from map(_escape, facts.description.split("\n\n"))
+    yield f"# {escape_markdown(facts.title)}"
+    yield from map(escape_markdown, facts.description.split("\n\n"))
     yield (
         f"{units.counted(total['documents'], 'document')} with {units.size(total['bytes'])} of text, in "
         f"{units.counted(facts.num_files, 'Parquet file')} of {units.size(facts.num_bytes)}."
     )
     if facts.other_splits:
-        yield _escape(f"This card describes the split {facts.split}, not {', '.join(facts.other_splits)}.")
+        yield escape_markdown(
+            f"This card describes the split {facts.split}, not {', '.join(facts.other_splits)}."
+        )
     yield (
         "```python\nfrom datasets import load_dataset\n\n"
         f"documents = load_dataset({_load_arguments(facts)}, split={facts.split!r}, streaming=True)\n```"
@@ -170,7 +171,7 @@ def _sources(history: History) -> Iterator[str]:
     rows = [(each.name, each.num_files, units.size(each.num_bytes)) for each in history.origins]
     yield _table(("source", "files", "size"), "lrr", rows)
     if history.lost:
-        yield _escape(
+        yield escape_markdown(
             f"Nothing is known before the job {', '.join(sorted(set(history.lost)))}: its run is gone."
         )
 
@@ -189,10 +190,12 @@ def _funnel(history: History) -> Iterator[str]:
         yield "**No removal of personal data (PII) is on record.**"
     for step in history.steps.values():
         if step.entry == entry_name(run_index) and set(step.inputs.values()) == {"none"}:
-            yield _escape(f"The recipe {step.recipe} was given no benchmarks, so it decontaminated nothing.")
+            yield escape_markdown(
+                f"The recipe {step.recipe} was given no benchmarks, so it decontaminated nothing."
+            )
     for step in steps:
         if step.port != "documents":
-            yield _escape(f"Of the job {step.name} the output {step.port} was taken.")
+            yield escape_markdown(f"Of the job {step.name} the output {step.port} was taken.")
 
 
 def _opt_outs(facts: CardFacts) -> Iterator[str]:
@@ -215,7 +218,7 @@ def _opt_outs(facts: CardFacts) -> Iterator[str]:
 def _licences(facts: CardFacts) -> Iterator[str]:
     counts: Counter[str] = facts.survey.counts["licence"]
     stated = (
-        f"The collection is under {_escape(facts.licence)}."
+        f"The collection is under {escape_markdown(facts.licence)}."
         if facts.licence
         else "The collection states no licence."
     )
@@ -243,7 +246,9 @@ def _steps(history: History) -> Iterator[str]:
         yield "The documents were given as files, so the steps that made them are unknown."
         return
     made_by = dict.fromkeys(f"the recipe {step.recipe} of tokenmill {step.version}" for step in steps)
-    yield _escape(f"Made by {' and '.join(made_by)}. Paths and longer texts among the settings are left out.")
+    yield escape_markdown(
+        f"Made by {' and '.join(made_by)}. Paths and longer texts among the settings are left out."
+    )
     yield _table(
         ("job", "step", "inputs and settings"), "lll", [row for step in steps for row in _step_rows(step)]
     )
@@ -287,11 +292,8 @@ def _share(part: int, whole: int) -> str:
 
 def _table(columns: Sequence[str], alignment: str, rows: Iterable[Sequence[object]]) -> str:
     """Return a table whose columns are aligned ``l`` or ``r``; nothing if it has no rows."""
-    cells = [[f"{cell:,}" if isinstance(cell, int) else _escape(str(cell)) for cell in row] for row in rows]
+    cells = [
+        [f"{cell:,}" if isinstance(cell, int) else escape_markdown(str(cell)) for cell in row] for row in rows
+    ]
     rule = ["---:" if side == "r" else ":---" for side in alignment]
     return "\n".join(f"| {' | '.join(row)} |" for row in (columns, rule, *cells)) if cells else ""
-
-
-def _escape(text: str) -> str:
-    escaped = _MARKUP.sub(r"\\\g<0>", units.printable(" ".join(text.split())))
-    return _LIST_NUMBER.sub(r"\g<0>\\", escaped)

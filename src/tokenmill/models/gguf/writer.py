@@ -64,13 +64,13 @@ def write_gguf(
     """Write a model as one file.
 
     Args:
-        path: the file, which must not exist.
+        path: the file, which is new or empty.
         config: model config.
         read: returns a parameter by name.
         seq_len: training sequence length.
         dtype: of the matrices, or one of ``PACKED``; vectors stay in float32. As in llama.cpp, the output
             layer keeps at least eight bits, and matrices whose rows are not whole blocks use float16.
-        vocabulary: metadata of the tokenizer, see ``tokens.gguf_vocabulary``.
+        vocabulary: metadata of the tokenizer, see ``tokens.gguf_vocabulary``, and any ``general.name``.
 
     Raises:
         FormatError: no supported architecture has all options of the model.

@@ -4,6 +4,7 @@ from typing import Protocol
 
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
+from tokenmill.models.gguf.k_quants import K_QUANTS
 from tokenmill.models.gguf.writer import PACKED, choose_architecture
 from tokenmill.models.huggingface.convert import shapes_of
 from tokenmill.models.huggingface.families import tensor_table, write_config
@@ -20,7 +21,7 @@ _UNROUNDED_ROLES = ("pretraining", "sft", "dpo", "reinforcement", "import", "new
 class _ExportOptions(Protocol):
     @property
     def format(self) -> str:
-        """``folder`` or ``gguf``."""
+        """``folder``, ``gguf`` or ``ollama``."""
 
     @property
     def dtype(self) -> str:
@@ -55,12 +56,12 @@ def _find_seq_len(origin: InputOrigin) -> int:
 
 def check_format(config: _ExportOptions, option: str) -> None:
     """Raise ConfigError for a dtype that the format does not support; ``option`` begins the fix."""
-    is_gguf = config.format == "gguf"
-    if config.dtype in (("nf4", "gptq") if is_gguf else PACKED):
+    is_gguf = config.format != "folder"
+    if config.dtype in (("nf4", "gptq") if is_gguf else PACKED + K_QUANTS):
         raise ConfigError(
             f"a dtype that only {'folders' if is_gguf else 'GGUF files'} support",
             where="dtype",
-            expected=", ".join(PACKED) if is_gguf else "float32, bfloat16, nf4 or gptq",
+            expected=", ".join(PACKED + K_QUANTS) if is_gguf else "float32, bfloat16, nf4 or gptq",
             got=config.dtype,
             fix=f"{option}format={'folder' if is_gguf else 'gguf'}",
         )
@@ -77,7 +78,7 @@ def check_exportable(
         seq_len: its context length.
         gptq_bits: the bits to which GPTQ has rounded its weights; 0: none, or unknown.
     """
-    if config.format == "gguf":
+    if config.format != "folder":
         choose_architecture(sizes, seq_len)
         return
     write_config(sizes, seq_len=seq_len, dtype="")

@@ -11,11 +11,8 @@ An imported model can be the ``checkpoint`` input of any training, evaluation or
 import itertools
 import json
 import math
-import shutil
-import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
-from pathlib import Path
 from typing import Any, Literal, Protocol
 
 import torch
@@ -29,8 +26,8 @@ from tokenmill.executors.inputs.model_names import name_in_transformers
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.estimate import checker
 from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer
 from tokenmill.models.gguf.reader import GgufModel
-from tokenmill.models.gguf.writer import PACKED, write_gguf
 from tokenmill.models.huggingface.convert import (
     CONFIG_NAME,
     MULTIMODAL_KEY,
@@ -46,8 +43,8 @@ from tokenmill.models.huggingface.quantise import Gptq, Nf4, QuantisedFormat
 from tokenmill.models.stored import find_model, load_own_tokenizer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.telemetry import ProgressMeter
+from tokenmill.tokens.chat.modelfile import MODELFILE_NAME
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
-from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.special import GENERATION_NAME, TOKENIZER_NAME, token_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.exportable import (
@@ -56,7 +53,15 @@ from tokenmill.training.checkpointing.exportable import (
     check_format,
     unrounded_error,
 )
+from tokenmill.training.checkpointing.gguf_export import GgufExport
 from tokenmill.training.checkpointing.masters import exact_name
+from tokenmill.training.checkpointing.model_card import (
+    CARD_NAME,
+    build_card,
+    describe_size,
+    describe_use,
+    read_tuning,
+)
 from tokenmill.values import added, changed
 
 __all__ = [
@@ -100,16 +105,31 @@ class ModelImportConfig:
 class ModelExportConfig:
     """Config of ``run_export``."""
 
-    dtype: Literal["auto", "float32", "bfloat16", "q8_0", "q5_0", "q4_1", "q4_0", "nf4", "gptq"] = changed(
-        "auto", was="bfloat16"
-    )
-    """Dtype of the weights. auto: bfloat16 if that rounds none of them, else float32. q8_0 to q4_0 (8 to 4
-    bits) are for GGUF files. nf4 (bitsandbytes) and gptq are for folders; gptq needs a checkpoint from the
-    entry ``inference.quantization.gptq.run``."""
+    dtype: Literal[
+        "auto",
+        "float32",
+        "bfloat16",
+        "q8_0",
+        "q5_0",
+        "q4_1",
+        "q4_0",
+        "q6_k",
+        "q5_k_m",
+        "q4_k_m",
+        "q3_k_m",
+        "nf4",
+        "gptq",
+    ] = changed("auto", was="bfloat16")
+    """Dtype of the weights. auto: bfloat16 if that rounds none of them, else float32. q8_0 to q3_k_m (8 to 3
+    bits) are for GGUF files; those with a k need llama.cpp's ``llama-quantize``. nf4 (bitsandbytes) and gptq
+    are for folders; gptq needs a checkpoint from the entry ``inference.quantization.gptq.run``."""
     file_bytes: int = 5_000_000_000
     """Maximum bytes of weights per file of a folder."""
-    format: Literal["folder", "gguf"] = added("folder")
-    """A Hugging Face folder, or one GGUF file for llama.cpp and tools built on it."""
+    format: Literal["folder", "gguf", "ollama"] = added("folder")
+    """A Hugging Face folder; one GGUF file for llama.cpp and tools built on it; or such a file with a
+    Modelfile for Ollama and a model card."""
+    gguf_card: bool = added(False)
+    """Write a model card with the format gguf too."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -124,6 +144,10 @@ class ExportedModel:
     """Norm of the rounding error over that of the last fine-tuning's change; None: not measured."""
     note: str = ""
     """Reason for the dtype, or its cost."""
+    warnings: tuple[str, ...] = ()
+    """Kinds of conversations for which Ollama builds another prompt than the chat template does."""
+    kept_answers: str = ""
+    """Result of a quantized GGUF file on the held-out questions; only the command measures it."""
 
     @property
     def loses_training(self) -> bool:
@@ -268,7 +292,8 @@ def _split_into_shards(weights: Iterable[tuple[str, Tensor]], limit: int) -> Ite
 def run_export(config: ModelExportConfig, task: Task) -> None:
     """Entry: export a Hugging Face folder or a GGUF file. Inputs ``checkpoint`` and usually ``tokenizer``.
 
-    Output ``model/``: weights, configs, tokenizer with its chat template and a model card, or ``model.gguf``.
+    Output ``model/``: weights, configs, tokenizer with its chat template and a model card, or ``model.gguf``,
+    for Ollama with a ``Modelfile`` and a card.
 
     Raises:
         InputError: there is no checkpoint.
@@ -285,6 +310,8 @@ def run_export(config: ModelExportConfig, task: Task) -> None:
     if done.note:
         title = f"{'Warnings' if done.loses_training else 'Dtype'} of {task.job.name}"
         task.report.note(title, done.note)
+    if done.warnings:
+        task.report.note(f"Warnings of {task.job.name} for Ollama", *done.warnings, kind="warning")
 
 
 def export_model(
@@ -309,7 +336,7 @@ def export_model(
         meter: gets the progress.
 
     Raises:
-        ConfigError: the format does not support the dtype.
+        ConfigError: the format does not support the dtype, or its quantizer is missing.
         IdentityError: the model was trained with another tokenizer.
         FormatError: the checkpoint is damaged, or no model family supports its options.
     """
@@ -317,27 +344,28 @@ def export_model(
     seq_len = opened.state.context_len or _UNKNOWN_SEQ_LEN
     read = _weight_reader(opened, sizes.num_parameters, meter)
     check_format(config, option)
+    if config.dtype in K_QUANTS:
+        find_quantizer(config.dtype, option)
     _check_tokenizer(opened, tokenizer)
     check_exportable(
         config, sizes, seq_len=seq_len, gptq_bits=opened.state.extra.get("gptq", {}).get("bits", 0)
     )
     dtype = _exact_dtype(opened, sizes) if config.dtype == "auto" else config.dtype
-    if config.format == "gguf":
-        kind = dtype if dtype in PACKED else getattr(torch, dtype)
-        _export_gguf(storage.join(folder, gguf_name), sizes, read, seq_len, kind, tokenizer)
-        names = [gguf_name]
+    if config.format != "folder":
+        gguf = GgufExport(opened, tokenizer, storage.join(folder, gguf_name), seq_len)
+        done = _export_gguf(config, gguf, read, dtype)
     else:
         packing = _packing(dtype, opened, sizes)
         kind = torch.bfloat16 if packing else getattr(torch, dtype)
         files = hf_files(
             sizes, read, seq_len=seq_len, dtype=kind, file_bytes=config.file_bytes, packing=packing
         )
-        names, beside = [], files_of(tokenizer) | {"README.md": _card(sizes, seq_len, tokenizer)}
+        names, beside = [], files_of(tokenizer) | {CARD_NAME: _card(opened, tokenizer)}
         for name, data in itertools.chain(beside.items(), files):
             content = _with_ids(data, tokenizer) if name == CONFIG_NAME else data
             storage.write_atomic(storage.join(folder, name), content)
             names.append(name)
-    done = ExportedModel(names=tuple(names), dtype=dtype)
+        done = ExportedModel(names=tuple(names), dtype=dtype)
     if config.dtype == "auto":
         return replace(done, note=_FLOAT32_NOTE.format(option=option) if dtype == "float32" else "")
     return _with_rounding(done, opened, folder, option)
@@ -433,24 +461,21 @@ def _packing(dtype: str, opened: Checkpoint, sizes: TransformerConfig) -> Quanti
 
 
 def _export_gguf(
-    url: str,
-    config: TransformerConfig,
-    read: Callable[[str], Tensor],
-    seq_len: int,
-    dtype: torch.dtype | str,
-    tokenizer: Tokenizer | None,
-) -> None:
-    if tokenizer is None:
-        raise InputError(
-            "a GGUF file needs the tokenizer", where="inputs.tokenizer", expected="tokenizer.json"
-        )
-    vocab = vocabulary(tokenizer, config.vocab_size, where="inputs.tokenizer")
-    with tempfile.TemporaryDirectory(prefix="tokenmill-gguf-") as folder:
-        path = Path(folder) / GGUF_NAME
-        write_gguf(path, config, read, seq_len=seq_len, dtype=dtype, vocabulary=vocab)
-        storage.remove(url)
-        with path.open("rb") as source, storage.create(url) as target:
-            shutil.copyfileobj(source, target, 1 << 24)
+    config: ModelExportConfig, gguf: GgufExport, read: Callable[[str], Tensor], dtype: str
+) -> ExportedModel:
+    is_ollama = config.format == "ollama"
+    beside: dict[str, bytes] = {}
+    warnings: tuple[str, ...] = ()
+    if is_ollama:  # first, since it may be refused
+        modelfile = gguf.build_modelfile()
+        beside[MODELFILE_NAME] = modelfile.text.encode()
+        warnings = modelfile.differences
+    if is_ollama or config.gguf_card:
+        beside[CARD_NAME] = gguf.build_card(dtype, is_ollama=is_ollama)
+    gguf.write(read, dtype)
+    for name, data in beside.items():
+        storage.write_atomic(storage.join(gguf.folder, name), data)
+    return ExportedModel(names=(gguf.name, *beside), dtype=dtype, warnings=warnings)
 
 
 def _with_ids(config: bytes, tokenizer: Tokenizer | None) -> bytes:
@@ -465,22 +490,9 @@ def _with_ids(config: bytes, tokenizer: Tokenizer | None) -> bytes:
     return (json.dumps({**json.loads(config), **ids}, indent=2) + "\n").encode()
 
 
-def _card(config: TransformerConfig, seq_len: int, tokenizer: Tokenizer | None) -> bytes:
-    """Model card, as the Hugging Face Hub shows it."""
-    is_chat = tokenizer is not None and bool(tokenizer.special.chat_template)
-    prompt = '[{"role": "user", "content": "Who are you?"}]' if is_chat else '"Once upon a time"'
-    return f"""---
-library_name: transformers
-pipeline_tag: text-generation
----
-
-A language model of {config.num_parameters / 1e6:,.1f} million parameters that reads up to {seq_len:,} tokens.
-Made with tokenmill.
-
-```python
-from transformers import pipeline
-
-write = pipeline("text-generation", "PATH_OF_THIS_FOLDER")
-print(write({prompt})[0]["generated_text"])
-```
-""".encode()
+def _card(opened: Checkpoint, tokenizer: Tokenizer | None) -> bytes:
+    """Model card of a folder."""
+    summary = describe_size(opened.state, opened.state.context_len or _UNKNOWN_SEQ_LEN)
+    usage = describe_use(is_chat=tokenizer is not None and bool(tokenizer.special.chat_template))
+    metadata = {"library_name": "transformers", "pipeline_tag": "text-generation"}
+    return build_card(summary, usage, metadata, read_tuning(opened.state.extra))

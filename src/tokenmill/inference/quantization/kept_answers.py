@@ -1,0 +1,70 @@
+"""A check of a quantized file by the held-out questions that its fine-tuning has recorded."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from tokenmill.errors import TokenmillError
+from tokenmill.inference.engine import EngineConfig
+from tokenmill.inference.generation.decoding import Prompt, StoppingCriteria
+from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.loading import load_model
+from tokenmill.tokens.prompts import prompt_ids
+
+__all__: list[str] = []
+
+_KEYS = ("prompt", "before", "after")
+_SPARE_TOKENS = 4  # a model may spell a text in more tokens than the tokenizer does
+_CUT = "…"
+"""Begins a recorded question that was shortened, and ends such an answer."""
+
+
+def describe_kept_answers(url: str, tuning: Mapping[str, Any]) -> str:
+    """Answer the recorded questions greedily with a GGUF file, and return a sentence; none without questions.
+
+    Args:
+        url: the file.
+        tuning: what the checkpoint records of its fine-tuning.
+    """
+    examples = [each for each in tuning.get("examples") or () if all(key in each for key in _KEYS)]
+    examples = [each for each in examples if not each["prompt"].startswith(_CUT)]
+    if not examples:
+        return ""
+    try:
+        answers = _answer(url, examples, tuning.get("system_prompt") or "")
+    except TokenmillError as error:  # the file is good even if this machine cannot run it
+        return f"The file's answers were not checked: {error.what}."
+    pairs = list(zip(answers, examples, strict=True))
+    num_same = sum(_is_same(answer, each["after"]) for answer, each in pairs)
+    num_undone = sum(
+        _is_same(answer, each["before"]) and not _is_same(answer, each["after"]) for answer, each in pairs
+    )
+    num_other = len(pairs) - num_same - num_undone
+    text = (
+        f"Of {len(pairs)} held-out questions, each asked by itself, the file answers {num_same} word for "
+        f"word as the fine-tuned model did, {num_undone} as before the fine-tuning, and {num_other} "
+        "otherwise."
+    )
+    if num_learned := sum(_is_same(each["after"], each.get("expected")) for each in examples):
+        num_right = sum(_is_same(answer, each.get("expected")) for answer, each in pairs)
+        text += f" It gives {num_right} of the expected answers, the fine-tuned model {num_learned}."
+    return text
+
+
+def _answer(url: str, examples: Sequence[Mapping[str, Any]], system_prompt: str) -> list[str]:
+    loaded = load_model(url, EngineConfig(device="cpu", packed_gguf=True))
+    tokenizer = loaded.tokenizer
+    system = [{"role": "system", "content": system_prompt}] if system_prompt else []
+    chats = [[*system, {"role": "user", "content": each["prompt"]}] for each in examples]
+    prompts = [Prompt(name=str(index), ids=prompt_ids(tokenizer, chat)) for index, chat in enumerate(chats)]
+    longest = max(len(tokenizer.encode(each[key])) for each in examples for key in ("before", "after"))
+    limits = StoppingCriteria(max_new_tokens=longest + _SPARE_TOKENS, stop_ids=tokenizer.special.stop_ids)
+    outputs = dict(loaded.engine.texts(prompts, limits=limits, sampling=SamplingConfig()))
+    return [tokenizer.decode(outputs[index][0].ids, skip_special=True) for index in range(len(prompts))]
+
+
+def _is_same(answer: str, recorded: str | None) -> bool:
+    if not recorded:
+        return recorded == answer.strip()
+    if recorded.endswith(f" {_CUT}"):
+        return answer.strip().startswith(recorded.removesuffix(f" {_CUT}"))
+    return answer.strip() == recorded

@@ -1,0 +1,206 @@
+"""The ``Modelfile`` with which Ollama builds the prompts that a model's chat template builds.
+
+Ollama does not run a GGUF file's Jinja template; it wants one in Go's language, and else picks a similar one
+of its own (docs.ollama.com/modelfile). So the chat template is rendered with markers as messages, and cut at
+them into the texts between the messages:
+
+    opening ─────────────────────────┐           ┌─ before_reply
+                                     ├─► USER ───┤
+    before_system SYSTEM after_system┘     ▲     └─ before_answer ANSWER after_answer ─┐
+                                           └───────────────────────────────────────────┘
+
+Other conversations are then built of these texts and compared with the template's. What differs is reported.
+"""
+
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from tokenmill.errors import FormatError, InputError
+from tokenmill.tokens.chat.formats import reasoning_marks
+from tokenmill.tokens.chat.messages import Chat, Message
+from tokenmill.tokens.chat.template import chat_encoder
+from tokenmill.tokens.tokenizer import Tokenizer
+
+__all__: list[str] = []
+
+MODELFILE_NAME = "Modelfile"
+_SYSTEM, _USER, _ANSWER, _NEXT = (f"Marker{name}Text" for name in ("System", "User", "Answer", "Next"))
+_TEXTS = ('Is 1 < 2 & "é"?\nSay so.', "Yes, it is.", "Why?", "It comes first.", "Thanks")
+"""The turns of the conversations that are compared."""
+_OTHER_SYSTEM = "Be brief.\nBe kind."
+
+
+@dataclass(frozen=True, kw_only=True)
+class Modelfile:
+    """Result of ``build_modelfile``."""
+
+    text: str
+    differences: tuple[str, ...]
+    """A sentence for each kind of conversation whose prompt in Ollama is not the chat template's."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Frame:
+    """The texts between messages, as in the module's drawing."""
+
+    opening: str
+    around_system: tuple[str, ...]
+    """Before and after the system prompt; empty: the template has no place for one."""
+    before_reply: str
+    before_answer: str
+    after_answer: str
+
+    def join(self, turns: Sequence[str], system: str) -> str:
+        """Return the prompt that Ollama builds by ``_go_template``."""
+        text = system.join(self.around_system) if system and self.around_system else self.opening
+        for index, turn in enumerate(turns):
+            text += self.before_answer + turn + self.after_answer if index % 2 else turn
+        return text + self.before_reply
+
+
+def build_modelfile(tokenizer: Tokenizer, gguf_name: str, system_prompt: str = "") -> Modelfile:
+    """Return the Modelfile for a GGUF file beside it; ``system_prompt`` holds where a client sends none.
+
+    Raises:
+        FormatError: Ollama cannot build even the prompt of one question.
+    """
+    lines = [f"FROM ./{gguf_name}"]
+    differences: list[str] = []
+    if tokenizer.special.chat_template:
+        is_quotable = _is_quotable(system_prompt)
+        frame = _find_frame(tokenizer, system_prompt)
+        differences += _find_differences(tokenizer, frame, system_prompt)
+        lines.append(f'TEMPLATE """{_go_template(frame, _begin_text(tokenizer))}"""')
+        # The template has this prompt as its default too, so SYSTEM serves to show it.
+        if is_quotable and frame.join(_TEXTS[:1], system_prompt) == frame.join(_TEXTS[:1], ""):
+            lines.append(f'SYSTEM """{system_prompt}"""')
+    else:
+        lines.append('TEMPLATE """{{ .Prompt }}"""')
+    for stop_id in tokenizer.special.stop_ids:
+        stop = tokenizer.decode([stop_id])
+        if _is_quotable(stop):
+            lines.append(f'PARAMETER stop """{stop}"""')
+        else:
+            differences.append(f"A Modelfile cannot name the stop token {stop!r}.")
+    lines.append("PARAMETER repeat_penalty 1")  # Ollama's default changes even greedy answers
+    comments = [f"# {each}" for each in differences]
+    return Modelfile(text="\n".join([*comments, *lines, ""]), differences=tuple(differences))
+
+
+def _is_quotable(text: str) -> bool:
+    """Return whether Ollama reads a text between triple quotes as it is: it drops what is not printable."""
+    if not text or '"""' in text or text.endswith('"'):
+        return False
+    return text.replace("\n", "").isprintable()
+
+
+def _render(tokenizer: Tokenizer, turns: Sequence[str], system: str) -> str:
+    """Return the template's prompt, or nothing if it refuses the conversation."""
+    messages = [Message("system", system)] if system else []
+    messages += [Message("assistant" if index % 2 else "user", turn) for index, turn in enumerate(turns)]
+    encoder = chat_encoder(tokenizer)
+    try:
+        return encoder.plain(encoder.render(Chat(tuple(messages))))
+    except (FormatError, InputError):
+        return ""
+
+
+def _cut(text: str, *markers: str) -> tuple[str, ...]:
+    """Return the texts around the markers; none unless each occurs once, and in this order."""
+    if any(text.count(marker) != 1 for marker in markers):
+        return ()
+    parts = []
+    for marker in markers:
+        before, found, text = text.partition(marker)
+        if not found:
+            return ()
+        parts.append(before)
+    return (*parts, text)
+
+
+def _find_frame(tokenizer: Tokenizer, system_prompt: str) -> _Frame:
+    single = _cut(_render(tokenizer, [_USER], system_prompt), _USER)
+    expected = _render(tokenizer, _TEXTS[:1], system_prompt)
+    if not single or _TEXTS[0].join(single) != expected:
+        raise FormatError(
+            "Ollama cannot build the prompt of this chat template",
+            where="chat_template",
+            expected="a template that puts fixed texts around a user's message",
+            got=f"{expected!r:.200}" if expected else "one that refuses such a conversation",
+            fix="export with the format gguf, for a program that runs Jinja, such as llama-server --jinja",
+        )
+    several = _cut(_render(tokenizer, [_USER, _ANSWER, _NEXT], system_prompt), _USER, _ANSWER, _NEXT)
+    return _Frame(
+        opening=single[0],
+        around_system=_cut(_render(tokenizer, [_USER], _SYSTEM), _SYSTEM, _USER)[:2],
+        before_reply=single[1],
+        before_answer=several[1] if several else single[1],
+        after_answer=several[2] if several else tokenizer.decode([tokenizer.special.end_id]),
+    )
+
+
+def _find_differences(tokenizer: Tokenizer, frame: _Frame, default: str) -> Iterator[str]:
+    def differs(turns: Sequence[str], system: str = "") -> bool:
+        return frame.join(turns, system) != _render(tokenizer, turns, system or default)
+
+    template = tokenizer.special.chat_template
+    systems = ["", _OTHER_SYSTEM] if frame.around_system else [""]
+    if not frame.around_system:
+        yield "Ollama ignores a client's system prompt: the chat template has no fixed place for one."
+    elif differs(_TEXTS[:1], _OTHER_SYSTEM):
+        yield "With a client's system prompt, Ollama's prompt is not the chat template's."
+    marks = reasoning_marks(template)
+    if any(differs(_TEXTS[:count], system) for count in (3, 5) for system in systems):
+        yield "From the second question on, Ollama's prompt is not the chat template's."
+    elif differs([_USER, f"{marks.opening}Hm.{marks.closing}{_ANSWER}", _NEXT]):
+        yield "Ollama keeps the reasoning of earlier answers in the prompt, unlike the chat template."
+    padded = [f" {turn}\n" for turn in _TEXTS[:3]]
+    for turns, system in ((padded[:1], ""), (padded, ""), (_TEXTS[:1], systems[-1] and f" {systems[-1]}\n")):
+        if differs(turns, system) and not differs([turn.strip() for turn in turns], system.strip()):
+            yield "Ollama keeps white space around a message, which the chat template removes."
+            break
+    if "strftime_now" in template:
+        yield "If the chat template puts the date into the prompt, in Ollama it stays that of the export."
+    if "tools" in template or tokenizer.special.tool_template:
+        yield "The Modelfile has no tools, so Ollama refuses requests with them."
+    begin = _begin_text(tokenizer)
+    if not all(text.startswith(begin) for text in (frame.opening, *frame.around_system[:1])):
+        yield f"Ollama begins every prompt with {begin!r}, unlike the chat template."
+    if chat_encoder(tokenizer).control(default) != default:
+        yield "The system prompt spells a special token, which Ollama does not read as plain text."
+
+
+def _begin_text(tokenizer: Tokenizer) -> str:
+    """Return the token that Ollama itself puts before a prompt, if any."""
+    return tokenizer.decode(tokenizer.special.begin)
+
+
+def _go_template(frame: _Frame, begin: str) -> str:
+    """Return the frame as Ollama's template. Its ``.System`` holds all system messages."""
+    opening = _go_text(frame.opening.removeprefix(begin))
+    if frame.around_system:
+        before, after = frame.around_system
+        system = _go_text(before.removeprefix(begin)) + "{{ .System }}" + _go_text(after)
+        opening = "{{- if .System }}" + system + "\n{{- else }}" + opening + "\n{{- end }}"
+    lines = [
+        opening,
+        '{{- $last := "" }}',
+        "{{- range .Messages }}",
+        '{{- if eq .Role "assistant" }}' + _go_text(frame.before_answer) + "{{ .Content }}",
+        "{{- $last = .Role }}",
+        '{{- else if ne .Role "system" }}',
+        '{{- if eq $last "assistant" }}' + _go_text(frame.after_answer),
+        "{{- else if $last }}" + _go_text("\n\n") + "{{ end }}{{ .Content }}",
+        "{{- $last = .Role }}",
+        "{{- end }}",
+        "{{- end }}",
+        '{{- if ne $last "assistant" }}' + _go_text(frame.before_reply) + "{{ end }}",
+    ]
+    return "\n".join(lines)
+
+
+def _go_text(text: str) -> str:
+    """Return an action that prints a text, which can end neither the action nor the Modelfile's quotes."""
+    quoted = json.dumps(text, ensure_ascii=False)
+    return "{{ " + "".join(each if each.isprintable() else f"\\U{ord(each):08x}" for each in quoted) + " }}"

@@ -1,0 +1,85 @@
+"""A checkpoint as a GGUF file, and the Modelfile and the card that go with it."""
+
+import contextlib
+import shlex
+import shutil
+import tempfile
+from collections.abc import Callable
+from pathlib import Path, PurePath
+
+import torch
+from torch import Tensor
+
+from tokenmill import storage
+from tokenmill.checkpoint import Checkpoint
+from tokenmill.errors import InputError
+from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer, path_of, quantize
+from tokenmill.models.gguf.writer import PACKED, write_gguf
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.tokens.chat.modelfile import MODELFILE_NAME, Modelfile, build_modelfile
+from tokenmill.tokens.gguf_vocabulary import vocabulary
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.checkpointing.model_card import build_card, describe_size, read_tuning
+
+__all__: list[str] = []
+
+
+class GgufExport:
+    """The export of a checkpoint to the GGUF file ``url``; raises InputError without a tokenizer."""
+
+    def __init__(self, opened: Checkpoint, tokenizer: Tokenizer | None, url: str, seq_len: int) -> None:
+        if tokenizer is None:
+            raise InputError(
+                "a GGUF file needs the tokenizer", where="inputs.tokenizer", expected="tokenizer.json"
+            )
+        self.folder, _, self.name = url.rpartition("/")
+        self._url = url
+        self._state = opened.state
+        self._tuning = read_tuning(opened.state.extra)
+        self._tokenizer = tokenizer
+        self._seq_len = seq_len
+
+    def write(self, read: Callable[[str], Tensor], dtype: str) -> None:
+        """Write the file, given a function that returns a weight by its name."""
+        sizes = TransformerConfig(**self._state.model)
+        metadata = vocabulary(self._tokenizer, sizes.vocab_size, where="inputs.tokenizer")
+        metadata["general.name"] = self._choose_title()
+        kind: torch.dtype | str = torch.float32  # K-quants are made of the unrounded weights
+        if dtype not in K_QUANTS:
+            kind = dtype if dtype in PACKED else getattr(torch, dtype)
+        with contextlib.ExitStack() as stack:
+            file = stack.enter_context(tempfile.TemporaryFile())
+            write_gguf(
+                Path(path_of(file)), sizes, read, seq_len=self._seq_len, dtype=kind, vocabulary=metadata
+            )
+            if dtype in K_QUANTS:
+                unrounded = file
+                unrounded.seek(0)
+                file = stack.enter_context(tempfile.TemporaryFile())
+                quantize(find_quantizer(dtype, "--"), unrounded, file, dtype)
+                unrounded.close()
+            file.seek(0)
+            storage.remove(self._url)
+            with storage.create(self._url) as target:
+                shutil.copyfileobj(file, target, 1 << 24)
+
+    def build_modelfile(self) -> Modelfile:
+        """Return the Modelfile, with the training's system prompt; raises FormatError if there is none."""
+        return build_modelfile(self._tokenizer, self.name, self._tuning.get("system_prompt") or "")
+
+    def build_card(self, dtype: str, *, is_ollama: bool) -> bytes:
+        """Return the model card."""
+        summary = f"{describe_size(self._state, self._seq_len)} It is a GGUF file in {dtype}."
+        commands = f"llama-cli -m {shlex.quote(self.name)}"
+        if is_ollama:
+            commands = f"ollama create my-model -f {MODELFILE_NAME}\nollama run my-model"
+        metadata = {"pipeline_tag": "text-generation", "tags": ["gguf"]}
+        return build_card(summary, f"```sh\n{commands}\n```", metadata, self._tuning)
+
+    def _choose_title(self) -> str:
+        """Return the file's own name if the user has chosen one, else a name after the base model."""
+        stem = self.name.removesuffix(".gguf")
+        base = PurePath((self._tuning.get("base") or {}).get("name") or "").name
+        if stem != "model" or not base:
+            return stem
+        return f"{base} {self._tuning.get('method') or ''}".strip()

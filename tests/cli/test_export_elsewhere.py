@@ -1,0 +1,210 @@
+"""``tokenmill export`` for other people and programs: the card, Ollama, K-quants and the Hub."""
+
+import json
+import os
+import shutil
+import signal
+import sys
+import tempfile
+from dataclasses import replace
+
+import huggingface_hub
+import pytest
+import torch
+import transformers
+from lib.alignment_jobs import write_model
+from lib.hub_uploads import WritableHub
+from lib.web_mock import Reply
+from typer.testing import CliRunner
+
+from tokenmill import checkpoint
+from tokenmill.cli import app
+from tokenmill.inference.quantization.kept_answers import describe_kept_answers
+from tokenmill.models.gguf.reader import GgufModel
+from tokenmill.training.checkpointing.pretrained import CHANGE_KEY, write_checkpoint
+
+# huggingface_hub calls its HTTP client in a deprecated way.
+pytestmark = pytest.mark.filterwarnings("ignore:Use .content=:DeprecationWarning")
+COMMIT = "a" * 40
+TEMPLATE = "{% for m in messages %}{{ m.role }}: {{ m.content | trim }}\n{% endfor %}assistant:"
+TUNING = {
+    "method": "sft",
+    "base": {"name": "team/small", "revision": COMMIT},
+    "data": ["/home/ada/<b>rows.csv"],
+    "num_rows": 1200,
+    "options": {"learning_rate": 1e-4, "lora": None},
+    "system_prompt": "Private prompt.",
+    "verdict": "The model got better.",
+    "heldout": {"metric": "loss", "before": 2.5, "after": 1.25, "interval": [-1.5, -1.0], "num_rows": 40},
+    "examples": [{"prompt": "Private question", "expected": "a", "before": "b", "after": "a"}],
+}
+
+
+def invoke(*words, code=0):
+    done = CliRunner().invoke(app, list(map(str, words)))
+    assert done.exit_code == code, done.output
+    assert "unexpected" not in done.output
+    return " ".join(done.output.split())
+
+
+def write_tuned(folder, tuning):
+    write_model(folder)
+    opened = checkpoint.open_folder(str(folder / "model"))
+    state = replace(opened.state, extra=opened.state.extra | {"tuning": tuning, CHANGE_KEY: 1.0})
+    weights = ((name, opened.read(name)) for name in sorted(opened.names))
+    write_checkpoint(str(folder / "checkpoint"), weights, state, 1 << 30)
+    (folder / "tokenizer").mkdir()
+    shutil.copy(folder / "tokenizer.json", folder / "tokenizer")
+    (folder / "tokenizer/tokenizer_config.json").write_text(json.dumps({"chat_template": TEMPLATE}))
+    return folder / "checkpoint"
+
+
+@pytest.fixture(scope="module")
+def tuned(tmp_path_factory):
+    return write_tuned(tmp_path_factory.mktemp("tuned"), TUNING)
+
+
+@pytest.fixture
+def temporary(tmp_path, monkeypatch):
+    (tmp_path / "tmp").mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
+    return tmp_path / "tmp"
+
+
+@pytest.fixture
+def writable(hub, tmp_path, monkeypatch):
+    with WritableHub(tmp_path / "writable") as mock:
+        mock.token = "right"
+        monkeypatch.setenv("HF_TOKEN", mock.token)
+        settings = {"ENDPOINT": mock.url, "HF_HUB_DISABLE_XET": True, "HF_HUB_DISABLE_TELEMETRY": True}
+        settings["HUGGINGFACE_CO_URL_TEMPLATE"] = mock.url + "/{repo_id}/resolve/{revision}/{filename}"
+        for name, value in settings.items():
+            monkeypatch.setattr(f"huggingface_hub.constants.{name}", value)
+        yield mock
+
+
+def test_the_card_has_the_origin_and_nothing_private(tuned, tmp_path, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "cache"))
+    invoke("export", tuned, tmp_path / "unknown")
+    assert "Licence of the base model: not known" in (tmp_path / "unknown/README.md").read_text()
+    snapshot = tmp_path / "cache/models--team--small/snapshots" / COMMIT
+    snapshot.mkdir(parents=True)
+    (snapshot / "README.md").write_text(
+        "---\nlicense: other\nlicense_name: own\nlicense_link: LICENSE\n---\n"
+    )
+    invoke("export", tuned, tmp_path / "out")
+    card = huggingface_hub.ModelCard.load(tmp_path / "out/README.md")
+    assert (card.data.base_model, card.data.license, card.data.license_name) == ("team/small", "other", "own")
+    assert card.data.license_link.endswith(f"/team/small/blob/{COMMIT}/LICENSE")
+    for text in (r"Data: \<b\>rows.csv", "1,200", "| learning_rate | 0.0001 |", "got better", "@software"):
+        assert text in card.text
+    assert "2.5 before, 1.25 after; rows: 40; interval of the change: -1.5 to -1." in card.text
+    assert "Private" not in card.content
+    assert "/home" not in card.content
+
+
+def test_the_card_of_a_base_in_a_folder_has_its_licence_but_not_its_path(tmp_path):
+    (tmp_path / "README.md").write_text("---\nlicense: mit\n---\n")
+    invoke("export", write_tuned(tmp_path, {"base": {"name": str(tmp_path)}}), tmp_path / "out")
+    card = huggingface_hub.ModelCard.load(tmp_path / "out/README.md")
+    assert (card.data.base_model, card.data.license) == (None, "mit")
+    assert str(tmp_path.parent) not in card.content
+
+
+def test_an_export_for_ollama(tuned, tmp_path):
+    said = invoke("export", tuned, tmp_path, "--format", "ollama")
+    assert f"ollama create NAME -f {tmp_path}/Modelfile" in said
+    assert "warning: Ollama keeps white space" in said
+    assert sorted(os.listdir(tmp_path)) == ["Modelfile", "README.md", "model.gguf"]
+    assert 'SYSTEM """Private prompt."""' in (tmp_path / "Modelfile").read_text()
+    assert GgufModel(f"{tmp_path}/model.gguf").metadata["general.name"] == "small sft"
+
+
+def test_the_answers_of_a_quantized_file_are_counted(tuned, tmp_path):
+    said = invoke("export", tuned, tmp_path / "a.gguf", "--dtype", "q8_0")
+    assert "Of 1 held-out questions, each asked by itself, the file answers 0 word for word" in said
+    options = ["--system", "Private prompt.", "--temperature", 0, "--max-new-tokens", 2, "--quiet"]
+    answer = (
+        CliRunner().invoke(app, ["chat", f"{tmp_path}/a.gguf", *map(str, options)], input="the cat").stdout
+    )
+    assert answer.strip()
+    cut = f"{answer.strip()} …"
+    kept = {"prompt": "the cat", "expected": cut, "before": "x", "after": cut}
+    undone = {"prompt": "the cat", "expected": "x", "before": cut, "after": "x"}
+    said = describe_kept_answers(
+        f"{tmp_path}/a.gguf", TUNING | {"examples": [kept, kept, undone, kept | {"prompt": "… cat"}]}
+    )
+    assert "answers 2 word for word as the fine-tuned model did, 1 as before the fine-tuning, and 0" in said
+    assert "2 of the expected answers, the fine-tuned model 3." in said
+
+
+def install_quantizer(folder, monkeypatch, code):
+    path = folder / "llama-quantize"
+    path.write_text(f"#!{sys.executable} -S\nimport shutil, sys\n{code}\n")
+    path.chmod(0o755)
+    monkeypatch.setenv("PATH", str(folder))
+
+
+def test_k_quants_are_those_of_the_quantizer(tuned, tmp_path, monkeypatch, temporary):
+    words = ["export", tuned, tmp_path / "a.gguf", "--dtype", "q4_k_m"]
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert "conda install -c conda-forge llama.cpp" in invoke(*words, code=1)
+    install_quantizer(tmp_path, monkeypatch, "sys.exit('disk full')")
+    assert "exit code 1: disk full" in invoke(*words, code=1)
+    install_quantizer(
+        tmp_path, monkeypatch, "assert sys.argv[3] == 'Q4_K_M'; shutil.copyfile(*sys.argv[1:3])"
+    )
+    assert "Rounding to q4_k_m changes the weights by 0% of" in invoke(*words)
+    assert "fix: --format=gguf" in invoke("export", tuned, tmp_path / "b", "--dtype", "q4_k_m", code=1)
+    assert not os.listdir(temporary)
+
+
+def test_sigterm_leaves_no_file(tuned, tmp_path, monkeypatch, temporary):
+    def terminate(*_):
+        assert not list(temporary.rglob("*.gguf"))  # so neither does SIGKILL
+        signal.raise_signal(signal.SIGTERM)
+
+    invoke("export", tuned, tmp_path / "folder")
+    monkeypatch.setattr("tokenmill.training.checkpointing.gguf_export.shutil.copyfileobj", terminate)
+    invoke("export", tmp_path / "folder", tmp_path / "a.gguf", code=130)
+    assert not os.listdir(temporary)
+    assert not (tmp_path / "a.gguf").exists()
+
+
+def test_an_upload_is_private_resumes_and_is_read_back(tuned, tmp_path, writable, monkeypatch, temporary):
+    sent = []
+    receive = writable.receive
+
+    def receive_all_but_the_first_commit(target, headers, body):
+        sent.append(target)
+        if "/commit/" in target and sent.count(target) == 1:
+            return Reply(500)
+        return receive(target, headers, body)
+
+    monkeypatch.setattr(writable, "receive", receive_all_but_the_first_commit)
+    assert "repeat the command" in invoke("export", tuned, "hf://me/mine", code=1)
+    invoke("export", tuned, "hf://me/mine")
+    assert sum(target.startswith("/lfs/") for target in sent) == 1
+    assert writable.created == {"me/mine": True}
+    assert not os.listdir(temporary)
+    folder = huggingface_hub.snapshot_download("me/mine", cache_dir=tmp_path / "cache")
+    card = huggingface_hub.ModelCard.load(f"{folder}/README.md")
+    assert card.data.base_model == "team/small"
+    assert 'pipeline("text-generation", "me/mine")' in card.text
+    model = transformers.AutoModelForCausalLM.from_pretrained("me/mine", cache_dir=tmp_path / "cache")
+    embedding = checkpoint.open_folder(str(tuned)).read("model.embed.weight")
+    assert torch.equal(model.get_input_embeddings().weight, embedding)
+    assert "overwrites nothing" in invoke("export", tuned, "hf://me/mine", code=1)
+
+
+def test_only_a_public_upload_goes_to_a_public_repository(tuned, tmp_path, writable):
+    huggingface_hub.HfApi().create_repo("me/open", private=False)
+    assert "exists, and is public" in invoke("export", tuned, "hf://me/open", code=1)
+    invoke("export", tuned, "hf://me/open", "--public", "--format", "gguf")
+    assert set(writable.files("me/open")) == {".gitattributes", "README.md", "open.gguf"}
+    assert "not the name of a model" in invoke("export", tuned, "hf://datasets/me/web", code=1)
+    assert "--public is for the Hub" in invoke("export", tuned, tmp_path / "a", "--public", code=1)
+    assert "--format=gguf" in invoke("export", tuned, "hf://me/other", "--dtype", "q8_0", code=1)
+    writable.token = "another"
+    assert "hf auth login" in invoke("export", tuned, "hf://me/other", code=1)
+    assert writable.created == {"me/open": False}
