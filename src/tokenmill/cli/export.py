@@ -5,9 +5,9 @@ import shlex
 import signal
 import tempfile
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -17,6 +17,7 @@ from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.executors.inputs.options import split_options
+from tokenmill.executors.inputs.other_runs import results_of
 from tokenmill.executors.inputs.weights_origin import find_origin, refuse_adapter
 from tokenmill.executors.job import Piece
 from tokenmill.executors.quota.removal import Remover
@@ -295,12 +296,10 @@ def _convert(
 
 def _copy_adapter(source: str, model: str, folder: str, dtype: str, tokenizer: str) -> "ExportedModel":
     """Copy an adapter, with a model card and the tokenizer and chat template that it was trained with."""
-    from tokenmill import checkpoint
     from tokenmill.alignment import adapters
     from tokenmill.alignment.adapter_card import build_card
     from tokenmill.alignment.new_tokens import TOKENS_NAME
     from tokenmill.inference.loading import tokenizer_of
-    from tokenmill.training.checkpointing.model_card import read_tuning
     from tokenmill.training.checkpointing.pretrained import ExportedModel, files_of
 
     if dtype != "auto":
@@ -316,11 +315,24 @@ def _copy_adapter(source: str, model: str, folder: str, dtype: str, tokenizer: s
     files = files_of(tokenizer_of(source, model, tokenizer))
     listed = [name for name in storage.list_names(source) if name in (*names, TOKENS_NAME)]
     files |= {name: storage.read_bytes(storage.join(source, name)) for name in listed}
-    merged = storage.join(source.rpartition("/")[0], "checkpoint")  # only this records the fine-tuning
-    tuning = None
-    if source.endswith("/adapter") and storage.exists(storage.join(merged, checkpoint.INDEX_NAME)):
-        tuning = read_tuning(checkpoint.open_folder(merged).state.extra)
+    tuning = _find_tuning(source, model)
     files["README.md"] = build_card(files, storage.join(source, adapters.CONFIG_NAME), tuning)
     for name, data in files.items():
         storage.write_atomic(storage.join(folder, name), data)
     return ExportedModel(names=tuple(files), dtype="as trained")
+
+
+def _find_tuning(adapter_url: str, model: str) -> Mapping[str, Any]:
+    """Return the record of an adapter's training, which only the merged checkpoint of the same job has."""
+    from tokenmill import checkpoint
+    from tokenmill.inference.loading import folder_of
+    from tokenmill.training.checkpointing.model_card import read_tuning
+
+    run = model if is_run(storage.absolute(model)) else model.rpartition(":")[0]
+    if not (run and is_run(storage.absolute(run))):
+        return {}
+    for name, job in folders_of(storage.absolute(run)).items():
+        if adapter_url.startswith(f"{job.url}/") and f"{name}.checkpoint" in results_of([job]):
+            merged = checkpoint.open_folder(folder_of(f"{run}:{name}.checkpoint", "checkpoint"))
+            return read_tuning(merged.state.extra)
+    return {}
