@@ -13,14 +13,15 @@ from typing import Any
 
 from tokenmill import paths, storage
 from tokenmill.alignment.examples import Answer, Example, Kind, marked_texts, open_output
-from tokenmill.alignment.row_formats import NAMES, Row, renamed, without_nulls
-from tokenmill.alignment.rows import COLUMNS, RowEncoder, RowError, first_question
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.alignment.rows import RowEncoder, RowError, first_question
+from tokenmill.data.chat_rows import read_chat_rows
+from tokenmill.data.readers import ReaderConfig, account_of, report_reading
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.tokens.chat.row_formats import Row, renamed
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TEMPLATE_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -218,17 +219,9 @@ def _note_limit(config: PrepareConfig, task: Task) -> None:
 
 def _rows(config: PrepareConfig, task: Task) -> Iterator[tuple[str, Row]]:
     """Rows of the shard, each with its place in its file."""
-    known = (*(name for names in NAMES.values() for name in names), *config.columns.values())
-    # all columns become metadata
-    reader = replace(config.reader, text_key="", id_key="", url_key="")
-    reader = replace(reader, known_columns=reader.known_columns or known)
     account = account_of(task)
     pieces = task.inputs("rows") if config.all_splits else _training_pieces(task)
-    tables = {piece.file_index for piece in pieces if piece.name.endswith((".parquet", ".arrow", ".feather"))}
-    for document in read_documents(pieces, reader, account):
-        row = {"text": document.text} if document.text else document.metadata
-        row = {name.lower() if name.lower() in COLUMNS else name: value for name, value in row.items()}
-        yield document.id, without_nulls(row) if document.file_index in tables else row
+    yield from read_chat_rows(pieces, config.reader, config.columns, account)
     report_reading(task, account)
 
 

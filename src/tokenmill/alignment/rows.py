@@ -15,7 +15,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill.alignment.examples import Answer, Example
-from tokenmill.alignment.row_formats import (
+from tokenmill.tokens.chat.messages import Chat
+from tokenmill.tokens.chat.row_formats import (
+    COLUMNS,
     MAX_MESSAGES,
     Content,
     PublishedRow,
@@ -23,14 +25,12 @@ from tokenmill.alignment.row_formats import (
     RowError,
     row_errors,
 )
-from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.chat.turns import learned_sequences, num_shared
 from tokenmill.tokens.prompts import prompt_ids, text_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["COLUMNS", "MAX_MESSAGES", "Content", "Row", "RowEncoder", "RowError", "first_question"]
 
-COLUMNS = ("messages", "prompt", "completion", "chosen", "rejected", "label", "margin", "text")
 _MAX_CHARACTERS_PER_TOKEN = 64
 """A text with more is too long without being tokenized."""
 _FOLLOWERS = {

@@ -39,6 +39,11 @@ class EvaluateKeywords(DriverKeywords, total=False):
     """The options of ``evaluate``."""
 
     tasks: PathLike | Sequence[PathLike]
+    judge: str
+    columns: Mapping[str, str]
+    endpoint: str
+    api_key_file: PathLike
+    max_refused_share: float
     skip: str | Sequence[str]
     limit: int
     shots: int
@@ -87,9 +92,10 @@ def evaluate(
     check_keywords(options, EvaluateKeywords, _WHERE)
     given: dict[str, Any] = {**options, "suite": suite}
     parsed = build_overrides(overrides)
-    # The flags take these two as text.
-    if isinstance(given.get("chat_template_kwargs"), Mapping):
-        given["chat_template_kwargs"] = json.dumps(dict(given["chat_template_kwargs"]))
+    # The flags take these as text.
+    for key in ("chat_template_kwargs", "columns"):
+        if isinstance(given.get(key), Mapping):
+            given[key] = json.dumps(dict(given[key]))
     if isinstance(given.get("lengths"), list | tuple):
         given["lengths"] = [str(length) for length in given["lengths"]]
     with called_from_python(_WHERE, trust_run=options.get("trust_run", False)):

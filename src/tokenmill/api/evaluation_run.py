@@ -17,6 +17,7 @@ from tokenmill.api.used_weights import choose_run_dir, print_origin
 from tokenmill.config import Override, Place, Values, parse_overrides, parse_yaml, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import scorecard
+from tokenmill.evaluation.evaluate_config import MAX_REFUSED_SHARE
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
 from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.inputs.model_names import hub_name, path_or_hub
@@ -26,6 +27,8 @@ from tokenmill.executors.inputs.weights_origin import WeightsOrigin, find_origin
 from tokenmill.executors.record.files import is_run
 from tokenmill.executors.record.originals import find_run_with_tokenizer
 from tokenmill.executors.run_state import folders_of, refuse_swept
+from tokenmill.inference.configs import EndpointConfig
+from tokenmill.inference.endpoint import check_endpoint
 from tokenmill.inference.unfinished_runs import refuse_unfinished_training
 from tokenmill.models.by_name import fetch_model
 from tokenmill.operations.tables import print_table, print_wrapped
@@ -35,6 +38,7 @@ from tokenmill.recipes.external_models import is_external
 __all__ = ["Evaluation"]
 
 _DEVICES = ("cpu", "cuda")
+_KEY_VARIABLE = "ENDPOINT_API_KEY"
 
 
 def _option(name: str, text: str, metavar: str = "N") -> Any:
@@ -48,8 +52,14 @@ class BenchmarkOptions:
     suite: Annotated[str, _option("--suite", f"{', '.join(SUITES)}. Default: {DEFAULT}.", "NAME")] = ""
     tasks: Annotated[
         list[str] | None,
-        _option("--tasks", "Benchmarks of ours, tasks of lm-evaluation-harness, or files of rows.", "A,B"),
+        _option("--tasks", "Benchmarks of ours or lm-eval's, rows as for sft, or a task's YAML.", "A,B"),
     ] = None
+    judge: Annotated[
+        str, _option("--judge", "Checker of your rows, such as number; or a reward, MODULE.FUNCTION.", "NAME")
+    ] = ""
+    columns: Annotated[
+        str, _option("--columns", "Of your rows, such as {prompt: task, completion: result}.", "JSON")
+    ] = ""
     skip: Annotated[list[str] | None, _option("--skip", "Benchmarks of the suite to leave out.", "A,B")] = (
         None
     )
@@ -80,6 +90,10 @@ class BenchmarkOptions:
         list[str] | None, _option("--include", "A folder of further tasks for lm-evaluation-harness.", "DIR")
     ] = None
     shards: Annotated[int, _option("--shards", "Shards per model; by default up to 8.")] = 0
+    max_refused_share: Annotated[
+        float,
+        _option("--max-refused-share", f"Of prompts, by an endpoint. Default: {MAX_REFUSED_SHARE}.", "SHARE"),
+    ] = MAX_REFUSED_SHARE
 
     def section(self) -> dict[str, Any]:
         """The values of the section, without models and resources."""
@@ -94,13 +108,18 @@ class BenchmarkOptions:
         text = self.chat_template_kwargs
         variables = parse_yaml(text, "--chat-template-kwargs").mapping if text else None
         suite = self.suite or ("" if tasks else DEFAULT)
-        return asdict(self) | lists | {"suite": suite, "chat_template_kwargs": variables}
+        columns = parse_yaml(self.columns, "--columns").mapping if self.columns else None
+        return asdict(self) | lists | {"suite": suite, "chat_template_kwargs": variables, "columns": columns}
 
 
 @dataclass(frozen=True, kw_only=True)
 class EvaluationRunOptions:
     """Options of the run that evaluates."""
 
+    endpoint: Annotated[
+        str, _option("--endpoint", "OpenAI-compatible API that serves the models, as http://HOST/v1.", "URL")
+    ] = ""
+    api_key_file: Annotated[str, _option("--api-key-file", "File with the endpoint's key.", "FILE")] = ""
     tokenizer: Annotated[str, _option("--tokenizer", "Tokenizer of the checkpoints.", "PATH")] = ""
     device: Annotated[
         str, _option("--device", "cpu or cuda; by default cuda if this machine or the site has GPUs.", "NAME")
@@ -148,8 +167,10 @@ def score_models(
     section |= _device(options.device, placement)
     if options.plain:
         section["engine"]["plain"] = True
+    _check_endpoint_options(places, options)
+    stored = {} if options.endpoint else places
     located = {
-        name: _locate(place, options.tokenizer, is_dry_run=options.dry_run) for name, place in places.items()
+        name: _locate(place, options.tokenizer, is_dry_run=options.dry_run) for name, place in stored.items()
     }
     origins = {name: _find_origin(places[name], weights) for name, (weights, _) in located.items()}
     for name, origin in origins.items():
@@ -157,7 +178,8 @@ def score_models(
     overrides = parse_overrides(options.overrides)
     if options.allow_modules:  # what one job is allowed, all are
         overrides.append(Override.from_value(f"jobs.{RANKING_JOB}.allow_modules", options.allow_modules))
-    loaded = recipes.recipe_of_values(_recipe(located, section), overrides)
+    values = _served_recipe(places, section, options) if options.endpoint else _recipe(located, section)
+    loaded = recipes.recipe_of_values(values, overrides)
     # The other ranks of torchrun already wait in the folder.
     is_fixed = bool(options.run_dir) or placement.executor == "torchrun"
     run_dir = choose_run_dir(
@@ -221,6 +243,35 @@ def _recipe(located: Mapping[str, tuple[str, str]], section: Mapping[str, Any]) 
         models[name] = {"checkpoint": weights, "tokenizer": words if own else weights}
     mapping = {"name": "evaluate", "inputs": inputs, "jobs": {}, "benchmarks": {**section, "models": models}}
     return Values(mapping, Place(COMMAND))
+
+
+def _check_endpoint_options(places: Mapping[str, str], options: EvaluationRunOptions) -> None:
+    """Refuse the options that would have no effect, and an address that is given as a model."""
+    fix = "tokenmill evaluate NAME_ON_THE_SERVER --endpoint http://HOST:PORT/v1"
+    addresses = [place for place in places.values() if place.startswith(("http://", "https://"))]
+    if any(address.rstrip("/").endswith("/v1") for address in addresses):
+        raise ConfigError("the address of an API is given as a model", fix=fix)
+    if options.api_key_file and not options.endpoint:
+        raise ConfigError("a key without an endpoint", where="--api-key-file", fix=fix)
+    if not options.endpoint:
+        return
+    check_endpoint(EndpointConfig(base_url=options.endpoint, model=""))  # before a record keeps a password
+    for name in ("tokenizer", "device", "plain"):
+        if getattr(options, name):
+            raise ConfigError("the server runs a served model", where=f"--{name}", fix="leave the option out")
+
+
+def _served_recipe(
+    names: Mapping[str, str], section: Mapping[str, Any], options: EvaluationRunOptions
+) -> Values:
+    """Build the recipe, given each model's name in the table and its name on the server."""
+    endpoint = {"base_url": options.endpoint}
+    mapping: dict[str, Any] = {"name": "evaluate", "inputs": {}, "jobs": {}}
+    if options.api_key_file:
+        endpoint["key_variable"] = _KEY_VARIABLE
+        mapping["secrets"] = {_KEY_VARIABLE: storage.absolute(options.api_key_file)}
+    models = {name: {"endpoint": {**endpoint, "model": served}} for name, served in names.items()}
+    return Values(mapping | {"benchmarks": {**section, "models": models}}, Place(COMMAND))
 
 
 def _locate(place: str, tokenizer: str, *, is_dry_run: bool) -> tuple[str, str]:

@@ -24,7 +24,8 @@ def evaluate_models(
         list[str],
         typer.Argument(
             metavar="[NAME=]MODEL...",
-            help="A run, a checkpoint, a folder of Hugging Face, a GGUF file, or OWNER/NAME on the Hub.",
+            help="A run, a checkpoint, a folder of Hugging Face, a GGUF file, or OWNER/NAME on the Hub; "
+            "with --endpoint, a name on that server.",
         ),
     ],
     *,

@@ -4,16 +4,31 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
+from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.core_items import check_core_model
 from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.tokens.chat.messages import template_options
-from tokenmill.values import added
+from tokenmill.values import added, check_range
 
 __all__ = ["DetailsMergeConfig", "EvaluateConfig", "GenerativeConfig"]
+
+MAX_REFUSED_SHARE = 0.05
+
+
+@dataclass(frozen=True, kw_only=True)
+class RewardJudgeConfig:
+    """A reward function as the judge, called as in reinforcement learning."""
+
+    function: str
+    """Its dotted name. It takes ``prompts``, ``completions`` and the columns, and returns numbers."""
+
+    def __post_init__(self) -> None:
+        import_custom(self.function, "function", "function")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,6 +50,13 @@ class GenerativeConfig:
     """Variables of the chat template, such as ``{enable_thinking: false}``."""
     sandbox: SandboxConfig = field(default_factory=SandboxConfig)
     """Permission and limits for running generated code."""
+    reward: RewardJudgeConfig | None = added(None)  # noqa: RUF009 - None
+    """The function of tasks and conversations whose judge is ``reward``."""
+    max_refused_share: float = added(MAX_REFUSED_SHARE)
+    """Share of the prompts that an endpoint may refuse; each counts as an empty answer."""
+
+    def __post_init__(self) -> None:
+        check_range(self, "max_refused_share", at_least=0, at_most=1)
 
     def check(self) -> None:
         """Validate the options.
@@ -93,6 +115,8 @@ class EvaluateConfig:
     """Apply the model's chat template, with each question as a user message; includes multiple choice."""
     endpoint: EndpointConfig | None = None
     """A served model, instead of the input ``checkpoint``."""
+    conversations: ConversationsConfig | None = added(None)  # noqa: RUF009 - None
+    """Options for files of conversations among the items."""
 
     def __post_init__(self) -> None:
         if self.suite == "core":

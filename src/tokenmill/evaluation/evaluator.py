@@ -9,8 +9,9 @@ from typing import Any, TypeVar
 from tokenmill import __version__
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.backend import ModelBackend, Question, open_backend
-from tokenmill.evaluation.evaluate_config import EvaluateConfig
+from tokenmill.evaluation.evaluate_config import MAX_REFUSED_SHARE, EvaluateConfig
 from tokenmill.evaluation.grading.answers import ONLY_REASONING, PYTHON, TIMEOUT, check_judge
+from tokenmill.evaluation.grading.diagnosis import check_refusals
 from tokenmill.evaluation.grading.replies import opened_reasoning
 from tokenmill.evaluation.grading.sandbox import Sandbox
 from tokenmill.evaluation.headers import dump_journal_key
@@ -20,7 +21,7 @@ from tokenmill.evaluation.results import DETAILS_VERSION, duplicate_item_error
 from tokenmill.evaluation.scoring import HeldoutText, question_ids
 from tokenmill.evaluation.tasks.core import CORE_TASKS
 from tokenmill.evaluation.tasks.core_items import check_core_model
-from tokenmill.evaluation.tasks.items import Item, Problem
+from tokenmill.evaluation.tasks.items import REWARD, Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.inference.configs import EngineConfig
@@ -59,6 +60,9 @@ def evaluate_shard(config: EvaluateConfig, task: Task) -> tuple[Record, list[Rec
         *read_items(config, task, manager),
         *_select_shard(task, "heldout", _read_heldout(config, task)),
     ]
+    for warning in manager.warnings:
+        task.log.warning("%s", warning)
+        task.report.note(f"Warnings of the rows of {task.job.name}", warning, kind="warning")
     check_questions(questions, config)
     writing = dataclasses.replace(config.writing, as_chat=config.as_chat or config.writing.as_chat)
     with open_backend(task, config.engine, writing, config.endpoint, as_chat=config.as_chat) as backend:
@@ -110,7 +114,14 @@ def _journal_key(header: Record) -> bytes:
 
 def make_task_manager(config: EvaluateConfig, task: Task) -> TaskManager:
     """Task manager for a job's config and inputs."""
-    return TaskManager(config.suite, config.formats, config.asks, task.inputs("tasks"), task.inputs("shots"))
+    return TaskManager(
+        config.suite,
+        config.formats,
+        config.asks,
+        task.inputs("tasks"),
+        task.inputs("shots"),
+        config.conversations,
+    )
 
 
 def read_items(config: EvaluateConfig, task: Task, asker: TaskManager) -> Iterator[Question]:
@@ -167,7 +178,14 @@ def check_questions(questions: Sequence[Question], config: EvaluateConfig) -> No
             "as_chat is for checkpoints", where="as_chat", fix="set endpoint.api=chat, which has no choices"
         )
     is_chat = config.endpoint.api == "chat" if config.endpoint else config.as_chat or config.writing.as_chat
-    if config.writing.chat_template_kwargs and not is_chat:
+    has_chats = any(isinstance(question, Problem) and question.chat for question in questions)
+    if has_chats and config.endpoint is not None and not is_chat:
+        raise ConfigError(
+            "conversations need a chat API",
+            where="endpoint.api",
+            fix="set endpoint.api=chat, or send plain prompts: conversations.as_chat=false",
+        )
+    if config.writing.chat_template_kwargs and not (is_chat or has_chats):
         raise ConfigError(
             "no chat template is used",
             where="writing.chat_template_kwargs",
@@ -180,8 +198,18 @@ def check_questions(questions: Sequence[Question], config: EvaluateConfig) -> No
         if (question.task, question.id) in seen:
             raise duplicate_item_error({"task": question.task, "id": question.id})
         seen.add((question.task, question.id))
+    _check_judges({question.judge for question in questions if isinstance(question, Problem)}, config)
+
+
+def _check_judges(judges: set[str], config: EvaluateConfig) -> None:
+    if REWARD in judges and config.writing.reward is None:
+        raise ConfigError(
+            "the judge reward has no function",
+            where="writing.reward",
+            fix="--judge MODULE.FUNCTION, or in a job's config writing.reward={function: MODULE.FUNCTION}",
+        )
     sandbox = Sandbox(config.writing.sandbox)
-    for judge in {question.judge for question in questions if isinstance(question, Problem)}:
+    for judge in judges - {REWARD}:
         check_judge(judge, sandbox)
         if judge == PYTHON:
             sandbox.find_isolation()
@@ -197,6 +225,7 @@ def evaluate_resumably(
             (record["task"], record["id"]): record
             for record in journal.read()
             if digests.get((record["task"], record["id"])) == record["digest"]
+            and "refusal" not in record  # the server may have been repaired since
         }
         remaining = [one for one in questions if (one.task, one.id) not in done]
         if done:
@@ -213,12 +242,18 @@ def _evaluate_local(
     records: list[Record] = []
     size = _CHUNK * backend.team.num_replicas
     progress = _Progress(task, backend, questions, num_known)
+    refused: list[Record] = []
+    # The other shards may have no refusals; the results apply the limit to all of them together.
+    max_problems = (num_known + len(questions) + 1) * task.num_shards - 1
     for start in range(0, len(questions), size):
         for record in backend.ask(backend.team.share(questions[start : start + size])):
             records.append(record)
             progress.add(record)
             if backend.team.is_leader:
                 journal.add(record)
+            if "refusal" in record:
+                refused.append(record)
+                check_refusals(refused, max_problems, backend.writing.max_refused_share)
         num_answered = min(start + size, len(questions))
         task.log.info("%d of %d answered", num_known + num_answered, num_known + len(questions))
         if backend.team.any_rank(task.stop_requested()) and num_answered < len(questions):
@@ -286,9 +321,13 @@ def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager)
     for key in ("weights", "packed_gguf", "cache_dtype"):  # older headers lack these keys
         if values["engine"][key] == getattr(EngineConfig, key):
             del values["engine"][key]
-    for key in ("max_new_tokens", "chat_template_kwargs"):  # and these
+    for key in ("max_new_tokens", "chat_template_kwargs", "reward"):  # and these
         if not values["writing"][key]:
             del values["writing"][key]
+    if config.writing.max_refused_share == MAX_REFUSED_SHARE:
+        del values["writing"]["max_refused_share"]
+    if config.conversations is None:
+        del values["conversations"]
     values["writing"]["sampling"] = plain(config.writing.sampling)  # without added fields at their default
     if panel.engine is not None:
         values["engine"]["dtype"] = panel.engine.config.dtype
@@ -310,5 +349,6 @@ def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager)
             name: asker.metric_of(name)
             for name in asker.benchmarks
             if name not in CORE_TASKS or name in asker.suite.metrics  # older headers lack these keys
-        },
+        }
+        | asker.conversation_metrics,
     }

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from tokenmill.evaluation.evaluate_config import GenerativeConfig
-from tokenmill.evaluation.grading.answers import judge, sample_metrics
+from tokenmill.evaluation.grading.answers import GradedAnswer, judge, sample_metrics
 from tokenmill.evaluation.grading.diagnosis import answer_fields
 from tokenmill.evaluation.grading.replies import (
     ModelResponse,
@@ -19,16 +19,17 @@ from tokenmill.evaluation.grading.replies import (
     opened_reasoning,
     reply_limits,
 )
+from tokenmill.evaluation.grading.rewards import mean_reward
 from tokenmill.evaluation.grading.sandbox import Sandbox, record_isolations
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.scoring import num_shared
-from tokenmill.evaluation.tasks.items import Problem
+from tokenmill.evaluation.tasks.items import REWARD, Problem
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.generation.decoding import Generated, Prompt, StoppingCriteria
 from tokenmill.inference.generation.detokenise import new_text, stop_condition
 from tokenmill.tokens.chat.formats import REASONING_MARKS
 from tokenmill.tokens.chat.messages import Chat, Message, template_options
-from tokenmill.tokens.chat.parsing import prompt_end
+from tokenmill.tokens.chat.parsing import final_answer, prompt_end
 from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -54,7 +55,7 @@ def score_problems(
     for index, response in ask(problems):
         problem = problems[index]
         with record_isolations() as isolations:
-            grades = judge([problem] * len(response.texts), response.texts, sandbox, is_chat=response.is_chat)
+            grades, scores = _grade(problem, response, sandbox, config)
         yield {
             "kind": "answer",
             "task": problem.task,
@@ -66,12 +67,26 @@ def score_problems(
             "written": list(response.texts),
             "extracted": [one.extracted for one in grades],
             "remarks": [one.remark for one in grades],
-            "scores": sample_metrics(grades, config.pass_at),
+            "scores": scores,
             "num_tokens": response.num_tokens,
             "dropped_tokens": response.dropped_tokens,
             **({"isolation": sorted(isolations)} if isolations else {}),
             **answer_fields(problem, response, [not one.is_parsed for one in grades]),
         }
+
+
+def _grade(
+    problem: Problem, response: ModelResponse, sandbox: Sandbox, config: GenerativeConfig
+) -> tuple[list[GradedAnswer], dict[str, float]]:
+    """Return the grade of each sample, and the scores of the problem."""
+    texts = response.texts
+    if problem.judge != REWARD:
+        grades = judge([problem] * len(texts), texts, sandbox, is_chat=response.is_chat)
+        return grades, sample_metrics(grades, config.pass_at)
+    assert config.reward is not None
+    assert problem.row is not None
+    grades = [GradedAnswer(extracted=final_answer(text).strip(), right=False, scores={}) for text in texts]
+    return grades, {REWARD: mean_reward(config.reward.function, problem.row, texts, response.ids)}
 
 
 def group_by_limits(problems: Sequence[Problem]) -> dict[tuple[int, tuple[str, ...]], list[int]]:
@@ -147,17 +162,19 @@ class _ReplyEnd:
             texts=tuple(texts),
             num_tokens=sum(len(sample.ids) for sample in samples),
             finish_reasons=tuple(reasons),
+            ids=tuple(tuple(sample.ids) for sample in samples),
             is_chat=self.is_chat,
             has_template=bool(self.tokenizer.special.chat_template),
         )
 
 
 def _reply_end(tokenizer: Tokenizer, problem: Problem, prompt: Prompt, config: GenerativeConfig) -> _ReplyEnd:
-    limits = reply_limits(problem, config.max_new_tokens, is_chat=config.as_chat)
+    is_chat = config.as_chat or problem.chat is not None
+    limits = reply_limits(problem, config.max_new_tokens, is_chat=is_chat)
     opening = opened_reasoning(prompt_end(tokenizer, prompt.ids))
-    if not opening and not (config.as_chat and _can_reason(tokenizer)):  # the KV cache can be smaller
+    if not opening and not (is_chat and _can_reason(tokenizer)):  # the KV cache can be smaller
         limits = replace(limits, reasoning_tokens=limits.answer_tokens)
-    return _ReplyEnd(tokenizer=tokenizer, limits=limits, opening=opening, is_chat=config.as_chat)
+    return _ReplyEnd(tokenizer=tokenizer, limits=limits, opening=opening, is_chat=is_chat)
 
 
 def _can_reason(tokenizer: Tokenizer) -> bool:
@@ -200,6 +217,10 @@ class _ReplyWatcher:
 
 
 def _prompt(tokenizer: Tokenizer, problem: Problem, config: GenerativeConfig) -> Prompt:
+    if problem.chat is not None:
+        options = {**template_options(config.chat_template_kwargs), **problem.chat.options}
+        ids = prompt_ids(tokenizer, replace(problem.chat, options=options))
+        return Prompt(name=f"{problem.task}/{problem.id}", ids=ids)
     text = problem.prefix + problem.query
     chat = Chat((Message("user", text),), options=template_options(config.chat_template_kwargs))
     ids = prompt_ids(tokenizer, chat if config.as_chat else text)

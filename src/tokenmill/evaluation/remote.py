@@ -20,7 +20,7 @@ from tokenmill.evaluation.grading.replies import (
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.scoring import choice_record
 from tokenmill.evaluation.tasks.items import Item, Problem
-from tokenmill.inference.endpoint import Endpoint, GeneratedText, TextPrompt, TextScoreRequest
+from tokenmill.inference.endpoint import REFUSED, Endpoint, GeneratedText, TextPrompt, TextScoreRequest
 from tokenmill.inference.engine import Score
 from tokenmill.tokens.chat.formats import REASONING_MARKS
 
@@ -109,7 +109,10 @@ def _responses(
     endpoint: Endpoint, problems: Sequence[Problem], limits: ReplyLimits, config: GenerativeConfig
 ) -> list[ModelResponse]:
     is_chat = endpoint.config.api == "chat"
-    prompts = [TextPrompt(name=f"{one.task}/{one.id}", text=one.prefix + one.query) for one in problems]
+    prompts = [
+        TextPrompt(name=f"{one.task}/{one.id}", text=one.prefix + one.query, chat=one.chat)
+        for one in problems
+    ]
 
     def ask(prompts: Sequence[TextPrompt], num_tokens: int, stops: Sequence[str] = ()) -> _Replies:
         outputs = endpoint.generate(
@@ -119,6 +122,7 @@ def _responses(
             num_samples=config.num_samples,
             stops=stops,
             chat_template_kwargs=config.chat_template_kwargs,
+            may_refuse=num_tokens == limits.answer_tokens,  # a larger limit is halved if it is refused
         )
         return {
             prompt: [
@@ -169,8 +173,9 @@ def _within_context(ask: Callable[[int], _Replies], limits: ReplyLimits) -> _Rep
 
 def _response(samples: Sequence[GeneratedText], stops: Sequence[str], *, is_chat: bool) -> ModelResponse:
     texts = tuple(cut_reply(one.text, stops, is_chat=is_chat) for one in samples)
-    reasons = (
-        "length" if one.finish_reason == "length" and text == one.text else "stop"
+    reasons = tuple(
+        one.finish_reason if one.finish_reason in ("length", REFUSED) and text == one.text else "stop"
         for one, text in zip(samples, texts, strict=True)
     )
-    return ModelResponse(texts=texts, num_tokens=0, finish_reasons=tuple(reasons), is_chat=is_chat)
+    refusal = next((one.refusal for one in samples if one.refusal), "")
+    return ModelResponse(texts=texts, num_tokens=0, finish_reasons=reasons, is_chat=is_chat, refusal=refusal)

@@ -13,7 +13,8 @@ from collections.abc import Sequence
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.evaluation.analysis.tracking import track_results
-from tokenmill.evaluation.evaluate_config import DetailsMergeConfig, EvaluateConfig
+from tokenmill.evaluation.evaluate_config import MAX_REFUSED_SHARE, DetailsMergeConfig, EvaluateConfig
+from tokenmill.evaluation.grading.diagnosis import check_refusals
 from tokenmill.evaluation.headers import merge_headers
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details, report, summarise
@@ -110,6 +111,9 @@ def run_merge(config: DetailsMergeConfig, task: Task) -> None:
 
 
 def _write_results(header: Record, records: Sequence[Record], task: Task, name: str) -> None:
+    answers = [record for record in records if record["kind"] == "answer"]
+    max_share = header["config"].get("writing", {}).get("max_refused_share", MAX_REFUSED_SHARE)
+    check_refusals([record for record in answers if "refusal" in record], len(answers), max_share)
     results = summarise(header, records)
     with task.output(f"results/{name or 'results'}.json") as file:
         file.write(storage.dump_json(results, indent=1))

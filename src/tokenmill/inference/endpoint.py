@@ -24,7 +24,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from http.client import HTTPException
 from typing import Any, Self, TypeVar
 
@@ -36,6 +36,8 @@ from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.generation.sampling import SamplingConfig, uniform
 from tokenmill.object_store.retries import Backoff, read_retry_after
 from tokenmill.telemetry import Counters, Number
+from tokenmill.tokens.chat.messages import Chat
+from tokenmill.tokens.chat.openai_form import openai_request
 from tokenmill.values import check_range
 
 __all__ = [
@@ -69,6 +71,9 @@ _ADDRESS = re.compile(r"https?://([^][\s/@?#:]+|\[[0-9a-fA-F:]+\])(:(?P<port>\d{
 """A valid base_url; it has no query, and no password, which would appear in messages."""
 _MAX_PORT = 65535
 _BACKOFF = Backoff(first_seconds=0.5, max_seconds=60.0)
+REFUSED = "refused"
+"""Finish reason of a prompt that the server has refused."""
+REFUSES_REQUEST = "the endpoint refuses a request"
 MAX_STOPS = 4
 """Some servers reject more stop strings; ``generate`` applies all of them to the response."""
 _MAX_QUOTED_CHARS = 400
@@ -131,6 +136,8 @@ class TextPrompt:
     """Name that seeds the sampling; unique."""
     text: str
     """The text; a user's turn if the API is chat."""
+    chat: Chat | None = field(default=None, hash=False)
+    """A conversation that a chat API gets in place of the text."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -143,6 +150,8 @@ class GeneratedText:
     """As reported by the server: stop, length, content_filter, ..."""
     reasoning: str = ""
     """Reasoning that the server reports apart from the text."""
+    refusal: str = ""
+    """Status and message of the server, if the finish reason is ``REFUSED``."""
 
 
 class Endpoint:
@@ -159,7 +168,7 @@ class Endpoint:
     """
 
     def __init__(self, config: EndpointConfig, clock: Clock = SYSTEM_CLOCK, *, key: str = "") -> None:
-        _check(config)
+        check_endpoint(config)
         self.config = config
         self.counters = Counters()
         self._key = _key(config.key_variable) or key
@@ -249,6 +258,7 @@ class Endpoint:
         num_samples: int = 1,
         stops: Sequence[str] = (),
         chat_template_kwargs: Mapping[str, Any] | None = None,
+        may_refuse: bool = False,
     ) -> list[tuple[GeneratedText, ...]]:
         """Generate continuations of each prompt, in the order given.
 
@@ -264,6 +274,7 @@ class Endpoint:
                 once. At temperature 0 they are equal, and one is asked for.
             stops: stop strings.
             chat_template_kwargs: variables of the server's chat template.
+            may_refuse: a prompt that the server refuses gets an empty text, with the reason.
 
         Raises:
             ConfigError: a value is out of range, or the server refuses the key or the model.
@@ -282,9 +293,14 @@ class Endpoint:
         def generate_one(item: tuple[TextPrompt, int]) -> GeneratedText:
             prompt, sample = item
             name = f"{prompt.name}/{sample}"
-            choice, _ = self._complete(
-                name, body | self._prompt(prompt.text) | sampling_fields(sampling, name)
-            )
+            try:
+                choice, _ = self._complete(
+                    name, self._with_prompt(body, prompt) | sampling_fields(sampling, name)
+                )
+            except InputError as error:
+                if not may_refuse or error.what != REFUSES_REQUEST:
+                    raise
+                return GeneratedText(text="", finish_reason=REFUSED, refusal=error.got)
             return _apply_stops(self._parse_choice(name, choice), stops)
 
         texts = self._map(generate_one, list(itertools.product(prompts, range(num_drawn))))
@@ -335,10 +351,12 @@ class Endpoint:
         """Stop the retries of requests that run in other threads."""
         self._is_cancelled = True
 
-    def _prompt(self, text: str) -> dict[str, Any]:
-        if self.config.api == "chat":
-            return {"messages": [{"role": "user", "content": text}]}
-        return {"prompt": text}
+    def _with_prompt(self, body: dict[str, Any], prompt: TextPrompt) -> dict[str, Any]:
+        if self.config.api != "chat":
+            return body | {"prompt": prompt.text}
+        if prompt.chat is None:
+            return body | {"messages": [{"role": "user", "content": prompt.text}]}
+        return body | openai_request(prompt.chat, body.get("chat_template_kwargs", {}))
 
     def _parse_choice(self, name: str, choice: Mapping[str, Any]) -> GeneratedText:
         message = choice.get("message") if self.config.api == "chat" else choice
@@ -428,9 +446,7 @@ class Endpoint:
                 raise _TransientError(message, read_retry_after(headers))
             error_type = ConfigError if status in _CONFIG_FIXES else InputError
             fix = _CONFIG_FIXES.get(status, "change what the server complains about")
-            raise error_type(
-                "the endpoint refuses a request", where=f"{self._url}, {name}", got=message, fix=fix
-            )
+            raise error_type(REFUSES_REQUEST, where=f"{self._url}, {name}", got=message, fix=fix)
         try:
             return json.loads(data)
         except ValueError as error:
@@ -476,7 +492,8 @@ class _Echo:
         )
 
 
-def _check(config: EndpointConfig) -> None:
+def check_endpoint(config: EndpointConfig) -> None:
+    """Raise ConfigError for an invalid address, API or limit."""
     address = _ADDRESS.fullmatch(config.base_url)
     if not config.base_url.isascii() or not address or int(address["port"] or 0) > _MAX_PORT:
         raise ConfigError(

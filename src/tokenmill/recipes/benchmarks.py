@@ -17,15 +17,16 @@ from typing import Any
 from tokenmill import config, storage
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError, MissingExtraError
-from tokenmill.evaluation.evaluate_config import EvaluateConfig
+from tokenmill.evaluation.evaluate_config import MAX_REFUSED_SHARE, EvaluateConfig
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.evaluation.harness.catalog import PREFIX, task_names
 from tokenmill.evaluation.harness.config import HarnessConfig
 from tokenmill.evaluation.harness.jobs import harness_jobs
 from tokenmill.evaluation.harness.prepare import write_requests
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
-from tokenmill.evaluation.tasks.items import whole_file
+from tokenmill.evaluation.tasks.items import REWARD, whole_file
 from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager
+from tokenmill.evaluation.tasks.own_files import TaskFiles, TaskKinds, check_task_files, sort_task_files
 from tokenmill.evaluation.tasks.suites import SUITES, Suite
 from tokenmill.executors.graph import source_of
 from tokenmill.executors.inputs.finder import InputFinder
@@ -48,6 +49,8 @@ from tokenmill.tokens.tokenizer import Tokenizer
 __all__ = ["add_benchmark_jobs"]
 
 _ITEMS = "benchmark-items"
+_DEFINITIONS = "benchmark-definitions"
+_SHOTS = "benchmark-shots"
 _REQUESTS = "benchmark-requests"
 _PROGRAMMING = ("humaneval", "mbpp")
 """Beginnings of the names of benchmarks that run generated programs."""
@@ -91,6 +94,8 @@ class Benchmarking:
         self._max_new_tokens = options.max_new_tokens or self._suite.generation.max_new_tokens
         self._lengths = options.lengths or self._suite.lengths
         self._own, self._harness = self._choose_tasks()
+        self._files: TaskFiles = sort_task_files(self._own)
+        self._kinds = TaskKinds()
         self._facts: dict[str, ModelFacts] = {}
         self._written = ""
 
@@ -105,7 +110,8 @@ class Benchmarking:
         own = [name for name in own if name not in options.skip]
         harness = [name for name in harness if name not in options.skip]
         for name in options.tasks:
-            if name in BENCHMARKS or ("." in name and storage.list_files(storage.absolute(name))):
+            is_path = "." in name or "/" in name
+            if name in BENCHMARKS or (is_path and storage.list_files(storage.absolute(name))):
                 own.append(name)
             elif name in SUITES:
                 fix = self._option("suite", name)
@@ -113,6 +119,13 @@ class Benchmarking:
             else:
                 self._check_name(name)
                 harness.append(name.removeprefix(PREFIX))
+        if harness and any(model.endpoint is not None for model in options.models.values()):
+            is_of_suite = set(harness) <= set(self._suite.harness)
+            raise ConfigError(
+                "tasks of lm-evaluation-harness need a model's files, not an endpoint",
+                where=", ".join(harness),
+                fix=self._option("skip", *options.skip, *harness) if is_of_suite else "leave them out",
+            )
         if not own and not harness:
             raise ConfigError("every benchmark of the suite is skipped", where=self._where("skip"))
         return list(dict.fromkeys(own)), list(dict.fromkeys(harness))
@@ -144,14 +157,20 @@ class Benchmarking:
             InputError: a model is missing.
         """
         self._check_permission()
+        if need_inputs:
+            values = config.build(EvaluateConfig, self._own_config(), self._where("tasks"))
+            self._kinds = check_task_files(self._files, values, self._option)
         for name, model in self._options.models.items():
+            if model.endpoint is not None:
+                self._facts[name] = ModelFacts()
+                continue
             self._facts[name] = self._facts_of(name, model, inputs) if need_inputs else ModelFacts()
             if model.tokenizer in inputs:  # a job may add a template
                 self._check_template(name, self._facts[name].tokenizer)
             self._check_context(name, self._facts[name].context_tokens)
         added: dict[str, Mapping[str, Any]] = {}
         new_inputs = {**inputs, **self._open_tokenizers(inputs, need_inputs=need_inputs)}
-        new_inputs |= {_ITEMS: tuple(self._own)} if self._own else {}
+        new_inputs |= {key: tuple(paths) for key, paths in self._task_inputs().values()}
         results: dict[str, dict[str, str]] = {}
         requests = self._requests() if self._harness and need_inputs else ""
         self._written = requests
@@ -176,10 +195,21 @@ class Benchmarking:
             raise ConfigError("benchmarks need the model's tokenizer", where=self._where("models"), fix=fix)
         return dict.fromkeys(missing)
 
-    def _own_jobs(self, name: str, model: BenchmarkedModel) -> dict[str, Mapping[str, Any]]:
+    def _task_inputs(self) -> dict[str, tuple[str, list[str]]]:
+        """Return the recipe's input and its paths for each input of the job that has some."""
+        files = self._files
+        inputs = {
+            "items": (_ITEMS, files.items),
+            "tasks": (_DEFINITIONS, files.definitions),
+            "shots": (_SHOTS, files.shots),
+        }
+        return {port: (key, paths) for port, (key, paths) in inputs.items() if paths}
+
+    def _own_config(self) -> dict[str, Any]:
+        """Return the config of the jobs that score, without the model; what is not set stays out of it."""
         options = self._options
         num_samples, temperature = self._sampling()
-        writing = {
+        writing: dict[str, Any] = {
             "max_new_tokens": self._max_new_tokens,
             "num_samples": num_samples,
             "pass_at": sorted({1, num_samples}),
@@ -187,23 +217,64 @@ class Benchmarking:
             "sandbox": {"allow": options.allow_code, "isolation": options.isolation},
             "chat_template_kwargs": options.chat_template_kwargs,
         }
+        conversations: dict[str, Any] = {"judge": options.judge} if options.judge else {}
+        if "." in options.judge:
+            conversations["judge"] = REWARD
+            writing["reward"] = {"function": options.judge}
+        if options.max_refused_share != MAX_REFUSED_SHARE:
+            writing["max_refused_share"] = options.max_refused_share
+        if options.columns:
+            conversations["columns"] = options.columns
+        if options.chat is False and self._files.has_conversations(options.columns):
+            conversations["as_chat"] = False
         values = {"suite": options.suite, "max_items": options.limit, "as_chat": self._is_chat}
         asks = {} if options.shots is None else {OTHERS: {"num_shots": options.shots}}
+        further = {"formats": self._files.formats, "conversations": conversations}
+        return {**values, "asks": asks, "writing": writing} | {
+            key: one for key, one in further.items() if one
+        }
+
+    def _own_jobs(self, name: str, model: BenchmarkedModel) -> dict[str, Mapping[str, Any]]:
+        inputs = {port: key for port, (key, _) in self._task_inputs().items()}
+        if model.endpoint is None:
+            job = {
+                "inputs": {"checkpoint": model.checkpoint, "tokenizer": model.tokenizer, **inputs},
+                "config": {**self._own_config(), "engine": self._engine()},
+                "sharding": {"mode": "count", "count": self._num_shards(len(self._files.items))},
+                "resources": self._resources(name),
+            }
+        else:  # one task keeps a server busy, and needs no GPU
+            endpoint = {"api": self._choose_api(name), **model.endpoint}
+            job = {
+                "inputs": inputs,
+                "config": {**self._own_config(), "as_chat": False, "endpoint": endpoint},
+                "sharding": {"mode": "count", "count": self._options.shards or 1},
+                "resources": {"memory_bytes": _MEMORY_BYTES},
+            }
         scoring = f"evaluate-{job_name(name)}"
         return {
-            scoring: {
-                "entry": "tokenmill.evaluation.runner.run",
-                "inputs": {"checkpoint": model.checkpoint, "tokenizer": model.tokenizer, "items": _ITEMS},
-                "config": {**values, "asks": asks, "writing": writing, "engine": self._engine()},
-                "sharding": {"mode": "count", "count": self._num_shards(len(self._own))},
-                "resources": self._resources(name),
-            },
+            scoring: {"entry": "tokenmill.evaluation.runner.run", **job},
             f"results-{job_name(name)}": {
                 "entry": "tokenmill.evaluation.runner.run_merge",
                 "inputs": {"details": f"{scoring}.details"},
                 "sharding": {"mode": "whole"},
             },
         }
+
+    def _choose_api(self, name: str) -> str:
+        """Return the API of a served model: chat, unless choices are scored or chat is turned off."""
+        with_choices = ", ".join(self._kinds.with_choices)
+        wants_chat = self._is_chat or (self._kinds.has_conversations and self._options.chat is None)
+        if with_choices and wants_chat:
+            raise ConfigError(
+                "a chat API gives no log-probabilities, which multiple choice needs",
+                where=f"{name}, {with_choices}",
+                fix=f"evaluate these apart, with {self._no_chat()}",
+            )
+        return "completions" if with_choices or self._options.chat is False else "chat"
+
+    def _no_chat(self) -> str:
+        return "--no-chat" if self._place.source == COMMAND else self._option("chat", "false")
 
     def _harness_config(self) -> HarnessConfig:
         options = self._options
@@ -317,9 +388,17 @@ class Benchmarking:
         )
 
     def _check_template(self, name: str, tokenizer: Tokenizer | None) -> None:
-        if self._is_chat and tokenizer is not None and not tokenizer.special.chat_template:
+        if tokenizer is None or tokenizer.special.chat_template:
+            return
+        plain = self._no_chat()
+        if self._kinds.has_conversations and self._options.chat is not False:
+            raise ConfigError(
+                "the model has no chat template, which conversations need",
+                where=name,
+                fix=f"let it continue plain prompts: {plain}",
+            )
+        if self._is_chat:
             is_of_suite = self._options.chat is None
-            plain = "--no-chat" if self._place.source == COMMAND else self._option("chat", "false")
             raise ConfigError(
                 "the model has no chat template"
                 + (f", which the suite {self._suite.name} needs" if is_of_suite else ""),
@@ -362,11 +441,13 @@ class Benchmarking:
     def _tokens_needed(self, recipe: Recipe, name: str, tokenizer: Tokenizer) -> dict[str, int]:
         [job] = [job for job in recipe.jobs if job.name == f"evaluate-{job_name(name)}"]
         values = config.build(EvaluateConfig, job.config, job.name)
-        items, shots = (
+        items, shots, definitions = (
             [whole_file(one.url, num_bytes=one.num_bytes) for one in _files(recipe, job.inputs.get(key, ""))]
-            for key in ("items", "shots")
+            for key in ("items", "shots", "tasks")
         )
-        manager = TaskManager(values.suite, values.formats, values.asks, (), shots)
+        manager = TaskManager(
+            values.suite, values.formats, values.asks, definitions, shots, values.conversations
+        )
         return tokens_needed(manager, items, tokenizer, values.max_items)
 
     def _where(self, key: str) -> str:

@@ -5,6 +5,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from tokenmill.errors import ConfigError
+from tokenmill.evaluation.evaluate_config import MAX_REFUSED_SHARE
 from tokenmill.evaluation.grading.sandbox import IsolationChoice
 from tokenmill.values import added, check_range
 
@@ -17,10 +19,17 @@ RANKING_JOB = "leaderboard"
 
 @dataclass(frozen=True, kw_only=True)
 class BenchmarkedModel:
-    """A model to score; both values are recipe inputs or ``job.port``."""
+    """A model to score; checkpoint and tokenizer are recipe inputs or ``job.port``."""
 
-    checkpoint: str
-    tokenizer: str
+    checkpoint: str = ""
+    tokenizer: str = ""
+    endpoint: Mapping[str, Any] | None = added(None)
+    """In their place a served model, as an evaluation's ``endpoint``; by default ``api`` suits the tasks."""
+
+    def __post_init__(self) -> None:
+        is_served = self.endpoint is not None
+        if bool(self.checkpoint) == is_served or bool(self.tokenizer) == is_served:
+            raise ConfigError("a model needs either checkpoint and tokenizer, or an endpoint")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,7 +41,14 @@ class BenchmarksConfig:
     suite: str = ""
     """Name of a suite; ``tokenmill evaluate tasks`` lists them."""
     tasks: tuple[str, ...] = ()
-    """Further benchmarks: names of ours or of lm-evaluation-harness, or files of rows."""
+    """Further benchmarks: names of ours or of lm-evaluation-harness, files of rows, or definitions."""
+    judge: str = added("")
+    """Checker of files of conversations; or the dotted name of a reward function, which also judges the
+    defined tasks that have ``judge: reward``. Empty: exact match, and the overlap of words."""
+    columns: Mapping[str, str] | None = added(None)
+    """Usual name of a column -> its name in files of conversations, as in ``{prompt: task.text}``."""
+    max_refused_share: float = added(MAX_REFUSED_SHARE)
+    """Share of the prompts that an endpoint may refuse; each counts as an empty answer."""
     skip: tuple[str, ...] = ()
     """Benchmarks of the suite to leave out."""
     limit: int = 0
@@ -70,6 +86,7 @@ class BenchmarksConfig:
 
     def __post_init__(self) -> None:
         check_range(self, "limit", "shots", "max_new_tokens", "samples", "context", "shards", at_least=0)
+        check_range(self, "max_refused_share", at_least=0, at_most=1)
 
 
 def job_name(text: str) -> str:

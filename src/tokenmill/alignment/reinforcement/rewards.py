@@ -5,7 +5,6 @@ A reward that is unknown is NaN, never zero. Callers leave such answers out and 
 
 import json
 import math
-import numbers
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -25,9 +24,10 @@ from tokenmill.alignment.reinforcement.episodes import Episode, episodes_of, row
 from tokenmill.alignment.reinforcement.judge import RUBRIC, ratings
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.weights import Role
-from tokenmill.custom import find_user_line, import_custom
+from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError, InputError, TrainingError
 from tokenmill.evaluation.grading.answers import TIMEOUT, check_judge, judge
+from tokenmill.evaluation.grading.rewards import call_reward
 from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.configs import EndpointConfig
@@ -151,44 +151,13 @@ class FunctionReward:
 
     def scores(self, samples: Sequence[RewardSample]) -> Scores:
         """Rewards of some answers; raises TrainingError if the function raises or gives no numbers."""
-        names = {name for each in samples for name in each.columns}
-        arguments: dict[str, list[Any]] = {
-            name: [each.columns.get(name) for each in samples] for name in names
-        }
-        arguments["prompts"] = arguments.pop("prompt")
-        arguments["completion_ids"] = [list(each.ids) for each in samples]
-        arguments["completions"] = list(map(_completion, samples))
+        answers: dict[str, list[Any]] = {"completion_ids": [list(each.ids) for each in samples]}
+        answers["completions"] = list(map(_completion, samples))
         if episodes := [each.episode for each in samples if each.episode]:
-            arguments["environments"] = [SimpleNamespace(**each.attributes) for each in episodes]
-        try:
-            found = import_custom(self.function, "function", "function")(**arguments)
-        except Exception as error:
-            raise TrainingError(
-                f"the reward {self.function} raised {type(error).__name__}",
-                where=find_user_line(error, self.function) or "its call",
-                expected=f"a function that takes {', '.join(sorted(arguments))}, or **columns for the rest",
-                got=str(error),
-                fix="fix it and run the same command again; the training resumes",
-            ) from error
-        return self._checked(found.tolist() if hasattr(found, "tolist") else found, samples)
-
-    def _checked(self, found: Any, samples: Sequence[RewardSample]) -> Scores:
-        if not isinstance(found, list | tuple) or len(found) != len(samples):
-            raise TrainingError(
-                "a reward function must return a list",
-                where=self.function,
-                expected=f"{len(samples)} numbers, one for each answer",
-                got=f"{found!r:.200}",
-            )
-        for value, sample in zip(found, samples, strict=True):
-            if value is not None and not (isinstance(value, numbers.Real) and math.isfinite(value)):
-                raise TrainingError(
-                    "a reward is not a number",
-                    where=f"{self.function}, for the answer {sample.text!r:.200}",
-                    expected="a finite number, or None where the reward does not apply",
-                    got=f"{value!r:.200}",
-                )
-        return [None if value is None else float(value) for value in found]
+            answers["environments"] = [SimpleNamespace(**each.attributes) for each in episodes]
+        rows = [each.columns for each in samples]
+        texts = [each.text for each in samples]
+        return call_reward(self.function, rows, answers, texts, TrainingError, "training")
 
 
 def _completion(sample: RewardSample) -> str | Sequence[Mapping[str, Any]]:

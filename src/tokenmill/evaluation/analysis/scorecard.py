@@ -8,9 +8,10 @@ from typing import Any, Literal
 from tokenmill.evaluation.analysis.signal import LOWER_IS_BETTER
 from tokenmill.evaluation.grading.diagnosis import counts_of
 from tokenmill.evaluation.metrics import Estimate, mean, mean_of
+from tokenmill.evaluation.tasks.items import REWARD
 from tokenmill.html.markup import Html, join, tag
 from tokenmill.html.page import card, table
-from tokenmill.html.units import counted
+from tokenmill.html.units import counted, with_error
 
 __all__ = [
     "TITLE",
@@ -176,7 +177,7 @@ def _rows(name: str, models: Models) -> Iterator[ScorecardRow]:
         num_items=sum(task.get("num_items", task.get("num_texts", 0)) for task in tasks),
         random_baseline=sum(chances) / len(chances) if chances else None,
         counts={model: text for model in entries if (text := _counts(models[model], name))},
-        is_share=bool(primary),
+        is_share=bool(primary) and metric != REWARD,
     )
     for key, label in _further_metrics(metrics).items():
         found = {model: entry["metrics"].get(key) for model, entry in entries.items()}
@@ -185,8 +186,9 @@ def _rows(name: str, models: Models) -> Iterator[ScorecardRow]:
 
 
 def _further_metrics(metrics: Mapping[str, Any]) -> dict[str, str]:
-    """Metric -> label, of the context lengths and of pass@k with the largest k."""
+    """Metric -> label, of the context lengths, of the overlap of words, and of pass@k with the largest k."""
     labels = {key: f"{int(key):,} tokens" for key in sorted(filter(str.isdecimal, metrics), key=int)}
+    labels |= {"word_f1": "word_f1"} if "word_f1" in metrics else {}
     ks = {int(match[1]): key for key in metrics if (match := _PASS_AT.fullmatch(key))}
     return labels | ({ks[max(ks)]: f"pass_at_{max(ks)}"} if max(ks, default=1) > 1 else {})
 
@@ -245,6 +247,9 @@ def table_of(models: Models) -> tuple[list[str], list[list[str]]]:
 def _cell(row: ScorecardRow, model: str) -> str:
     if (score := row.scores.get(model)) is None:
         return "–"
+    if row.metric == REWARD:
+        value = f"{score.value:.4g}" if score.stderr is None else with_error(score.value, score.stderr)
+        return f"{value} (not in percent)"
     return percent(score) if row.is_share else f"{score.value:.4g} (lower is better)"
 
 

@@ -27,7 +27,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.grading.math_values import check_installed, compare_values
 from tokenmill.evaluation.grading.programs import chat_program
 from tokenmill.evaluation.grading.sandbox import ProgramResult, Sandbox, SandboxConfig, refusal_error
-from tokenmill.evaluation.tasks.items import Problem
+from tokenmill.evaluation.tasks.items import REPLY, Problem
 from tokenmill.tokens.chat.parsing import final_answer
 
 __all__ = [
@@ -173,6 +173,12 @@ def _exact(text: str, answers: Sequence[str]) -> GradedAnswer:
     return _exact_match(text.strip(), [answer.strip() for answer in answers])
 
 
+def _reply(text: str, answers: Sequence[str]) -> GradedAnswer:
+    """Judge as ``exact`` does; ``word_f1`` is the F1 of ``text``, which credits an answer in other words."""
+    exact = _exact(text, answers)
+    return replace(exact, scores={**exact.scores, "word_f1": _text(text, answers).scores["f1"]})
+
+
 _CHOICE = r"""
     (?<![^\W_]) (?<!\w['’-])
     (?! I \s+ (?!is\b|because\b) [a-z] )    # the pronoun
@@ -232,7 +238,7 @@ def last_boxed(text: str) -> str | None:
 
 
 JUDGES: Mapping[str, Judge] = MappingProxyType(
-    {"number": _number, "text": _text, "exact": _exact, "letter": _letter, "boxed": _boxed}
+    {"number": _number, "text": _text, "exact": _exact, "letter": _letter, "boxed": _boxed, REPLY: _reply}
 )
 """Name -> judge; ``PYTHON`` is handled separately."""
 

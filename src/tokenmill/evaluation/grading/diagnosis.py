@@ -10,11 +10,13 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from tokenmill.errors import InputError
 from tokenmill.evaluation.grading.answers import PYTHON
 from tokenmill.evaluation.grading.replies import ModelResponse, has_reasoning
 from tokenmill.evaluation.grading.sandbox import describe_gaps
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.tasks.items import Problem
+from tokenmill.inference.endpoint import REFUSED, REFUSES_REQUEST
 from tokenmill.tokens.chat.parsing import final_answer
 
 __all__ = ["MIN_WARNING_SHARE", "answer_fields", "counts_of", "diagnose", "warnings_of"]
@@ -57,10 +59,12 @@ _CAUSES = {
 
 def answer_fields(problem: Problem, response: ModelResponse, unparsed: Sequence[bool]) -> Record:
     """Fields of a problem's record that ``diagnose`` reads; ``unparsed`` has a value for every sample."""
+    reasons = list(response.finish_reasons or ["stop"] * len(response.texts))
     return {
+        **({"refusal": response.refusal} if response.refusal else {}),
         "as_chat": response.is_chat,
-        "finish_reasons": list(response.finish_reasons or ["stop"] * len(response.texts)),
-        "unparsed": list(unparsed),
+        "finish_reasons": reasons,
+        "unparsed": [one and reason != REFUSED for one, reason in zip(unparsed, reasons, strict=True)],
         "template_mismatch": [_is_mismatch(problem, response, text) for text in response.texts],
     }
 
@@ -98,18 +102,39 @@ def diagnose(records: Sequence[Record], entry: Mapping[str, Any]) -> dict[str, A
     warnings = [
         f"{count} of {len(reasons)} answers {_CAUSES[cause]}"
         for cause, count in causes.most_common()
-        if count >= MIN_WARNING_SHARE * len(reasons)
+        if cause != REFUSED and count >= MIN_WARNING_SHARE * len(reasons)
     ]
+    refused = [record for record in records if "refusal" in record]
+    if refused:
+        warnings.append(
+            f"the endpoint refused {len(refused)} of {len(records)} prompts, which count as empty answers; "
+            f"the first is {refused[0]['id']}: {refused[0]['refusal']}"
+        )
     if is_strict and not is_replaced:
         warnings += _format_warnings(entry["metrics"])
     return {
         **({"metric": _BY_VALUE} if is_replaced else {}),
         "num_answers": len(reasons),
-        "num_truncated_answers": sum(reason != "stop" for reason in reasons),
+        "num_truncated_answers": sum(reason not in ("stop", REFUSED) for reason in reasons),
+        **({"num_refused_answers": reasons.count(REFUSED)} if refused else {}),
         "num_unparsed_answers": sum(sum(record["unparsed"]) for record in records),
         **of_sandbox,
         "warnings": gaps + warnings,
     }
+
+
+def check_refusals(refused: Sequence[Record], num_problems: int, max_share: float) -> None:
+    """Raise InputError if these records of refused prompts are too large a share of all problems."""
+    if len(refused) > max_share * num_problems:
+        first = refused[0]
+        raise InputError(
+            f"{REFUSES_REQUEST} too often",
+            where=f"{first['task']}/{first['id']}, the first of {len(refused):,} so far",
+            expected=f"at most {max_share:.3g} of {num_problems:,} prompts",
+            got=first["refusal"],
+            fix="change what the server complains about; or count refused prompts as empty answers: "
+            "--max-refused-share 1, or in a job's config writing.max_refused_share=1",
+        )
 
 
 def _causes(record: Record, metric: str) -> Iterator[str]:
@@ -147,7 +172,7 @@ def counts_of(results: Mapping[str, Any], benchmark: str) -> str:
     entries = list(_tasks_of(results, benchmark))
     counts = [
         f"{count} {name}"
-        for name in ("truncated", "unparsed")
+        for name in ("truncated", "unparsed", "refused")
         if (count := sum(entry.get(f"num_{name}_answers", 0) for entry in entries))
     ]
     total = sum(entry.get("num_answers", 0) for entry in entries)

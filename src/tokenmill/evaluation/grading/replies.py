@@ -52,6 +52,10 @@ class ModelResponse:
     """Whether the problem was a user's message."""
     has_template: bool | None = None
     """Whether the model has a chat template; None if that is unknown."""
+    ids: tuple[tuple[int, ...], ...] = ()
+    """Tokens of every sample; a served model gives none."""
+    refusal: str = ""
+    """The server's reason, if it has refused the prompt; the finish reason is then ``refused``."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,6 +14,7 @@ from typing import Any
 
 from tokenmill.config import build, load_yaml
 from tokenmill.errors import ConfigError
+from tokenmill.evaluation.tasks.items import REWARD
 from tokenmill.evaluation.tasks.questions import (
     NOT_A_ROW,
     Benchmark,
@@ -76,12 +77,13 @@ class ChoiceDefinition(TaskDefinition):
 class GenerativeDefinition(TaskDefinition):
     """A generative task."""
 
-    answers: tuple[str, ...] | str
-    """Templates of right answers, or an expression that gives one or the list of them."""
+    answers: tuple[str, ...] | str = ()
+    """Templates of right answers, or an expression that gives one or the list of them; the judge ``reward``
+    needs none."""
     solution: str = ""
     """Template of what follows the query in an example; empty: a space and the first right answer."""
     judge: str = "exact"
-    """Name of a judge in ``evaluation.grading.answers``."""
+    """Name of a judge in ``evaluation.grading.answers``; or ``reward``, the evaluation's reward function."""
     stops: tuple[str, ...] = ()
     """Stop sequences."""
     max_new_tokens: int = 256
@@ -106,6 +108,9 @@ def read_definition(piece: Piece) -> Benchmark[Question | GenerativeQuestion] | 
         return _choice_benchmark(choice, _Templates(choice, values.place))
     if kind == "generative":
         generative = build(GenerativeDefinition, values.mapping, values.place)
+        if not generative.answers and generative.judge != REWARD:
+            where = str(values.place.at("answers"))
+            raise ConfigError("a task has no right answers", where=where, fix='answers: ["{{ COLUMN }}"]')
         return _generative_benchmark(generative, _Templates(generative, values.place))
     raise unknown("kind", str(kind), ["generative", "multiple_choice", "suite"], values.place.at("kind"))
 
@@ -145,14 +150,15 @@ def _generative_benchmark(
         return GenerativeQuestion(
             instruction=instruction(row),
             query=query(row),
-            solution=solution(row) or f" {right[0]}",
+            solution=solution(row) or ("" if task.judge == REWARD and not right else f" {right[0]}"),
             answers=right,
             judge=task.judge,
             stops=task.stops,
             max_new_tokens=task.max_new_tokens,
         )
 
-    return _benchmark(task, ask, metric=task.metric, formulation="generative")
+    metric = REWARD if task.judge == REWARD else task.metric
+    return _benchmark(task, ask, metric=metric, formulation="generative")
 
 
 def _benchmark(

@@ -10,9 +10,10 @@ Files are read as ``tokenmill.data.formats`` does, but any damage is an error.
 
 import dataclasses
 import hashlib
+import json
 import os
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from tokenmill import storage
@@ -24,11 +25,16 @@ from tokenmill.errors import InputError
 from tokenmill.evaluation.tasks.core import Span
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, GenerativeQuestion, Question, Row
 from tokenmill.executors.job import Piece
+from tokenmill.tokens.chat.messages import Chat
 
 __all__ = ["PREPARED", "Item", "Problem", "read_lines", "whole_file"]
 
 PREPARED = "items"
 """Format of files that hold prepared items."""
+REPLY = "reply"
+"""Judge of conversations: exact match, and the overlap of words."""
+REWARD = "reward"
+"""Judge that calls the reward function of the job's config, and its metric. No data file names code."""
 PREPARED_VERSION = "prepared"
 """Prompt version of prepared items: their prompts were made elsewhere, their digest identifies them."""
 
@@ -88,6 +94,10 @@ class Problem:
     stops: tuple[str, ...] = ()
     """Stop sequences; not part of the answer."""
     max_new_tokens: int = 256
+    chat: Chat | None = field(default=None, hash=False)
+    """Conversation that the model answers in its chat template; ``query`` then only shows it."""
+    row: Mapping[str, Any] | None = field(default=None, hash=False)
+    """Columns for a reward function, with the ``prompt``."""
 
     @property
     def digest(self) -> str:
@@ -102,7 +112,9 @@ ItemT = TypeVar("ItemT", bound=Item | Problem)
 def _digest(value: Item | Problem) -> str:
     fields = dataclasses.asdict(value)
     del fields["prompt_version"]  # the prompt itself is there
-    for key in ("common_end", "span"):  # items from before these fields keep their digests
+    if fields.get("row"):  # a table may hold dates and bytes
+        fields["row"] = json.dumps(fields["row"], default=str)
+    for key in ("common_end", "span", "chat", "row"):  # items from before these fields keep their digests
         if not fields.get(key):
             fields.pop(key, None)
     return hashlib.sha256(storage.dump_json(fields)).hexdigest()
@@ -214,7 +226,8 @@ def _fix_of(error: Exception) -> str:
         return "fix the line"
     return (
         "name a file of published rows after its benchmark, or set formats in the config; the definition of "
-        "a custom benchmark goes to the input tasks"
+        "a custom benchmark goes to the input tasks, or among --tasks; conversations need the columns that "
+        "sft reads, or --columns '{prompt: NAME, completion: NAME}'"
     )
 
 
@@ -314,7 +327,13 @@ def _check_choices(item: Item, where: str, min_choices: int) -> None:
 
 
 def _check_problem(problem: Problem, where: str) -> None:
-    if not problem.answers:
+    if problem.judge == REWARD and problem.row is None:
+        raise InputError(
+            "a prepared item has no row for a reward function",
+            where=f"{where}, item {problem.id}",
+            fix="give rows with a column prompt, or define a task in YAML",
+        )
+    if not problem.answers and problem.judge != REWARD:
         raise InputError("a problem has no right answer", where=f"{where}, item {problem.id}")
     if type(problem.max_new_tokens) is not int or problem.max_new_tokens < 1:
         raise InputError(

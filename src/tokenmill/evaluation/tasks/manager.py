@@ -4,8 +4,8 @@
     arc_easy.train.jsonl ──────────────────────────────────────────────────▶ examples ─┴─▶ Item, Problem
 
 A file holds the benchmark named by the longest matching pattern in ``formats``, or else by its own name up to
-the first dot or dash; any other file holds prepared items. In a suite with tasks of CORE, their files may
-also have the names that llm-foundry gives them.
+the first dot or dash; any other file holds prepared items, or the conversations that fine-tuning reads. In a
+suite with tasks of CORE, their files may also have the names that llm-foundry gives them.
 
 In a few-shot prompt, ``prefix`` is the part that items share: the instruction and fixed examples. Sampled
 examples differ per item and belong to ``query``. In a zero-shot prompt the query is everything.
@@ -19,9 +19,16 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from tokenmill import paths
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.cache import source_of
+from tokenmill.evaluation.tasks.conversations import (
+    ConversationsConfig,
+    holds_conversations,
+    read_conversations,
+    task_name,
+)
 from tokenmill.evaluation.tasks.core import CORE_TASKS, core_tasks_of
 from tokenmill.evaluation.tasks.core_items import check_core_options, read_core
 from tokenmill.evaluation.tasks.definitions import read_definition
@@ -29,6 +36,7 @@ from tokenmill.evaluation.tasks.fewshot import FewShotPool, one_space, shuffle_i
 from tokenmill.evaluation.tasks.formulations import formulate, version_of
 from tokenmill.evaluation.tasks.items import (
     PREPARED,
+    REWARD,
     Item,
     Problem,
     item_of,
@@ -58,6 +66,7 @@ class TaskManager:
         asks: benchmark -> prompt options that override the suite's; ``*``: all others.
         definitions: YAML files of tasks and suites, see ``definitions``.
         shots: files of few-shot rows, named like the item files.
+        conversations: options for files of conversations.
 
     Raises:
         ConfigError: a name or definition is invalid, or a few-shot file belongs to no benchmark.
@@ -65,6 +74,8 @@ class TaskManager:
     Attributes:
         benchmarks: name -> benchmark, defined ones included.
         sources: benchmark -> URL of its items, for the fetched files that were read.
+        conversation_metrics: task -> primary metric, for the files of conversations that were read.
+        warnings: sentences about the rows of these that were left out.
     """
 
     def __init__(
@@ -74,6 +85,7 @@ class TaskManager:
         asks: Mapping[str, PromptingConfig],
         definitions: Sequence[Piece],
         shots: Sequence[Piece],
+        conversations: ConversationsConfig | None = None,
     ) -> None:
         self.benchmarks, suites = dict(BENCHMARKS), dict(SUITES)
         for piece in definitions:
@@ -89,6 +101,9 @@ class TaskManager:
         self._check_names()
         self._shots = self._group_shots(shots)
         self.sources: dict[str, str] = {}
+        self.conversation_metrics: dict[str, str] = {}
+        self.warnings: list[str] = []
+        self._conversations = conversations or ConversationsConfig()
         self._builders: dict[str, _PromptBuilder] = {}
 
     def _check_names(self) -> None:
@@ -123,6 +138,11 @@ class TaskManager:
             return published[0]
         benchmark = re.split("[.-]", _file_name(piece), maxsplit=1)[0]
         return benchmark if benchmark in self.benchmarks else PREPARED
+
+    def holds_conversations(self, piece: Piece) -> bool:
+        """Whether a file that belongs to no benchmark has the rows that fine-tuning reads."""
+        is_open = self.format_of(piece) == PREPARED and not self._patterns(piece)
+        return is_open and holds_conversations(piece, self._conversations)
 
     def _core_tasks(self, piece: Piece) -> Sequence[str]:
         """The suite's tasks of CORE that are published under the name of a file."""
@@ -190,6 +210,12 @@ class TaskManager:
             yield from _spread(list(items), max_items) if has_subtasks else itertools.islice(items, max_items)
 
     def _read(self, piece: Piece, name: str) -> Iterator[Item | Problem]:
+        if name == PREPARED and paths.is_description(piece.url):  # such as the README of a dataset folder
+            return
+        if self.holds_conversations(piece):
+            self.conversation_metrics[task_name(piece)] = self._conversations.metric
+            yield from read_conversations(piece, self._conversations, self.warnings)
+            return
         if name == PREPARED:
             yield from read_rows(piece, lambda row, _: parse_prepared(row), PREPARED)
             return
@@ -248,7 +274,10 @@ class _PromptBuilder:
         if self._options.mutual_information:
             bare_query = "Answer:" if question.query.endswith("Answer:") else ""
         common = {"id": name, "task": task, "prompt_version": self._version, "prefix": prefix, "query": query}
-        return item_of(question, bare_query, **common)
+        item = item_of(question, bare_query, **common)
+        if isinstance(item, Problem) and item.judge == REWARD:
+            return dataclasses.replace(item, row={**row, "prompt": prefix + query})
+        return item
 
     def _question(self, row: Row) -> Question | GenerativeQuestion:
         return formulate(self._benchmark, row, self._options.formulation)

@@ -1,9 +1,10 @@
 """Replies as messages of OpenAI's API, for the server and for batch files."""
 
 import json
+from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.tokens.chat.messages import ChatError, Message, short_id
+from tokenmill.tokens.chat.messages import Chat, ChatError, Message, linked, short_id
 from tokenmill.tokens.chat.parsing import reads_calls
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -30,6 +31,16 @@ def openai_message(message: Message, name: str) -> dict[str, Any]:
             for number, call in enumerate(message.tool_calls)
         ]
     return fields
+
+
+def openai_request(chat: Chat, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of a request for a conversation; its options for the template override these."""
+    messages = [message.as_dict() for message in linked(chat.messages)]
+    for message in messages:
+        for call in message.get("tool_calls", ()):
+            call["function"]["arguments"] = _json(call["function"]["arguments"])
+    further = {"tools": list(chat.tools), "chat_template_kwargs": {**options, **chat.options}}
+    return {"messages": messages} | {key: value for key, value in further.items() if value}
 
 
 def finish_reason(reason: str, *, has_calls: bool = False) -> str | None:

@@ -28,6 +28,7 @@ from tokenmill.errors import FormatError, InputError
 from tokenmill.tokens.chat.messages import ChatError, Message
 
 __all__ = [
+    "COLUMNS",
     "MAX_MESSAGES",
     "NAMES",
     "Content",
@@ -43,6 +44,7 @@ Row = Mapping[str, Any]
 Content = str | list[dict[str, Any]]
 """Plain text, or messages. One of the assistant that is not to be learned has ``weight`` 0."""
 MAX_MESSAGES = 1000
+COLUMNS = ("messages", "prompt", "completion", "chosen", "rejected", "label", "margin", "text")
 NAMES: Mapping[str, tuple[str, ...]] = {
     "messages": ("messages", "conversations", "conversation", "dialog", "dialogue", "chat"),
     "prompt": ("prompt", "instruction", "question", "problem", "query", "input", "inputs"),

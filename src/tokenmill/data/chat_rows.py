@@ -1,0 +1,26 @@
+"""Files of conversations, preferences and prompts as rows, for fine-tuning and for evaluation."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from tokenmill.data.formats.reading import Account, ReaderConfig
+from tokenmill.data.readers import read_documents
+from tokenmill.executors.job import Piece
+from tokenmill.tokens.chat.row_formats import COLUMNS, NAMES, Row, without_nulls
+
+__all__: list[str] = []
+
+
+def read_chat_rows(
+    pieces: Sequence[Piece], reader: ReaderConfig, columns: Mapping[str, str], account: Account
+) -> Iterator[tuple[str, Row]]:
+    """Yield the place and the columns of each row; ``columns`` maps usual names to those in the files."""
+    known = (*(name for names in NAMES.values() for name in names), *columns.values())
+    # all columns become metadata
+    reader = replace(reader, text_key="", id_key="", url_key="")
+    reader = replace(reader, known_columns=reader.known_columns or known)
+    tables = {piece.file_index for piece in pieces if piece.name.endswith((".parquet", ".arrow", ".feather"))}
+    for document in read_documents(pieces, reader, account):
+        row = {"text": document.text} if document.text else document.metadata
+        row = {name.lower() if name.lower() in COLUMNS else name: value for name, value in row.items()}
+        yield document.id, without_nulls(row) if document.file_index in tables else row

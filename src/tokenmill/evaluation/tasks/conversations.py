@@ -1,0 +1,204 @@
+"""The rows that fine-tuning reads, as problems: the model writes the last answer of each conversation.
+
+    messages │ prompt, completion │ prompt, chosen │ prompt alone, for a reward function ──▶ Problem
+
+The reader and the rules for columns are those of fine-tuning. A file is a task, named after it.
+"""
+
+import dataclasses
+import itertools
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from tokenmill.data.chat_rows import read_chat_rows
+from tokenmill.data.formats.reading import Account, ReaderConfig
+from tokenmill.errors import FormatError, InputError
+from tokenmill.evaluation.tasks.items import REPLY, REWARD, Problem, check_item
+from tokenmill.executors.job import Piece, Tolerance
+from tokenmill.tokens.chat.messages import Chat
+from tokenmill.tokens.chat.parsing import final_answer
+from tokenmill.tokens.chat.row_formats import Content, PublishedRow, Row, RowError, renamed, row_errors
+
+__all__: list[str] = []
+
+_Messages = list[dict[str, Any]]
+_UNSCORED = ("empty_answer", "undesirable", "tool_call")
+"""Reasons for which a well-formed row has no answer to compare with."""
+_METRICS = {REPLY: "exact_match", REWARD: REWARD}
+_NUM_PROBED = 20
+"""Rows that tell the format of a file; its first ones may be malformed."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ConversationsConfig:
+    """Options for files of conversations, which are the rows that ``sft`` reads."""
+
+    judge: str = REPLY
+    """Checker of the answers; ``reward`` is the function of ``writing.reward``."""
+    as_chat: bool = True
+    """Apply the chat template; false: the answer continues a plain prompt."""
+    columns: Mapping[str, str] = field(default_factory=dict)
+    """Usual name of a column -> its name in rows that lack the usual one, as in ``{prompt: task.text}``."""
+    reader: ReaderConfig = field(default_factory=ReaderConfig)
+    """Format and encoding of the files."""
+
+    @property
+    def metric(self) -> str:
+        """The primary metric of the judge."""
+        return _METRICS.get(self.judge, "pass_at_1")
+
+
+def task_name(piece: Piece) -> str:
+    """Return the name of the task of a file of conversations."""
+    return piece.name.rpartition("/")[2].partition(".")[0].replace(":", "_") or "conversations"
+
+
+def holds_conversations(piece: Piece, config: ConversationsConfig) -> bool:
+    """Return whether the first rows of a file have prompts, and are no prepared or multiple-choice items."""
+    whole = dataclasses.replace(piece, start=0, end=piece.num_bytes)
+    try:
+        rows = read_chat_rows([whole], config.reader, config.columns, Account())
+        first = [row for _, row in itertools.islice(rows, _NUM_PROBED)]
+    except (InputError, FormatError):  # the reader of items reports the damage
+        return False
+    if any("choices" in row or {"task", "query"} <= row.keys() for row in first):
+        return False
+    sources = [PublishedRow(row) for row in first]
+    has_prompts = any(one.name(name) for one in sources for name in ("messages", "prompt", "chosen"))
+    return has_prompts or bool(config.columns)
+
+
+def read_conversations(piece: Piece, config: ConversationsConfig, warnings: list[str]) -> Iterator[Problem]:
+    """Yield the problems of a piece; a sentence for each kind of row that is left out goes to ``warnings``.
+
+    Raises:
+        InputError: no row gives a problem, or more rows are malformed than a fine-tuning tolerates.
+    """
+    counts = Counter[str]()
+    firsts: dict[str, str] = {}
+
+    def leave_out(place: str, reason: str, detail: str) -> None:
+        counts[reason] += 1
+        firsts.setdefault(reason, f"{place}: {detail}")
+
+    account = Account(on_broken=lambda where, what: leave_out(where, "broken", what))
+    for place, row in read_chat_rows([piece], config.reader, config.columns, account):
+        try:
+            with row_errors():
+                problem = _build_problem(renamed(row, config.columns), config, task_name(piece), place)
+        except RowError as error:
+            leave_out(place, *error.args)
+            continue
+        check_item(problem, place)
+        counts["kept"] += 1
+        yield problem
+    _check_counts(counts, firsts, is_whole=piece.start == 0 and piece.end == piece.num_bytes)
+    for reason, first in firsts.items():
+        warnings.append(
+            f"{counts[reason]:,} of {counts.total():,} rows are not scored ({reason}); the first is {first}"
+        )
+
+
+def _check_counts(counts: Counter[str], firsts: Mapping[str, str], *, is_whole: bool) -> None:
+    malformed = [reason for reason in firsts if reason not in _UNSCORED]
+    is_broken = sum(counts[reason] for reason in malformed) > Tolerance().broken_share * counts.total()
+    if is_broken or (is_whole and firsts and not counts["kept"]):
+        reason = max(malformed or firsts, key=counts.__getitem__)
+        fix = "fix these rows"
+        if reason == "no_column":
+            fix = (
+                "name the columns: --columns '{prompt: NAME, completion: NAME}'; or score rows without "
+                "answers by a reward function: --judge MODULE.FUNCTION; or define a task in YAML"
+            )
+        raise InputError(
+            "too many rows cannot be scored",
+            where=firsts[reason],
+            expected="conversations that end with an answer in words, or prompts with their answers",
+            got=f"{counts[reason]:,} of {counts.total():,} rows with {reason}",
+            fix=fix,
+        )
+
+
+def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str) -> Problem:
+    columns = PublishedRow(row).reward_columns()
+    source = PublishedRow(columns, as_chat=config.as_chat)
+    if str(source.peek("label")).strip().lower() == "false":
+        raise RowError("undesirable", "its label is false")
+    is_rewarded = config.judge == REWARD
+    prompt, answer = _split_answer(source, needs_answer=not is_rewarded)
+    expected = final_answer(answer.get("content", "")).strip()
+    if not is_rewarded and answer.get("tool_calls"):
+        raise RowError("tool_call", "its last answer is a tool call")
+    if not is_rewarded and not expected:
+        raise RowError("empty_answer", "an answer without text")
+    chat = None
+    if config.as_chat:
+        chat = _read_chat(source, _as_turn(prompt, "user"))
+        if len(chat.messages) > 1 or not isinstance(prompt, str):
+            prompt = [message.as_dict() for message in chat.messages]
+    elif not isinstance(prompt, str):
+        raise RowError("wrong_type", "messages need a chat template, which is turned off")
+    return Problem(
+        id=place,
+        task=task,
+        prompt_version=f"conversations, judge {config.judge}",
+        query=prompt if isinstance(prompt, str) else _transcribe(prompt),
+        answers=(expected,) if expected else (),
+        judge=config.judge,
+        max_new_tokens=_choose_limit(expected),
+        chat=chat,
+        row={**columns, "prompt": prompt} if is_rewarded else None,
+    )
+
+
+def _split_answer(source: PublishedRow, *, needs_answer: bool) -> tuple[Content, dict[str, Any]]:
+    """Return the prompt and the last answer that a fine-tuning would learn; it is empty if there is none."""
+    has_answer = source.name("completion") or source.name("chosen") or source.calls()
+    if source.is_conversation:
+        messages = _as_turn(source.content("messages"), "user")
+    elif not has_answer and not needs_answer:
+        return source.question(), {}
+    else:
+        answer = source.calls() or source.content("completion", "chosen")
+        messages = _as_turn(answer, "assistant")
+        if messages[0]["role"] == "assistant":  # else the column has a whole conversation
+            if len(messages) == 1 and messages[0].get("weight", 1):
+                return source.question(), messages[0]
+            messages = [*_as_turn(source.question(), "user"), *messages]
+    turns = [index for index, message in enumerate(messages) if message["role"] == "assistant"]
+    learned = [index for index in turns if messages[index].get("weight", 1)]
+    if not needs_answer and messages[-1]["role"] != "assistant":
+        return messages, {}
+    if not turns:
+        raise RowError("no_labels", "no message of the assistant")
+    if not learned:
+        raise RowError("undesirable", "all turns of the assistant have the weight 0")
+    return messages[: learned[-1]], messages[learned[-1]]
+
+
+def _read_chat(source: PublishedRow, turns: _Messages) -> Chat:
+    messages = [*source.opening(turns), *turns]
+    plain = [{key: value for key, value in each.items() if key != "weight"} for each in messages]
+    if not any(each["content"].strip() for each in plain):
+        raise RowError("empty_prompt", "a prompt without text")
+    return Chat.read(plain, source.tools(plain), source.options())
+
+
+def _as_turn(content: Content, role: str) -> _Messages:
+    return [{"role": role, "content": content}] if isinstance(content, str) else content
+
+
+def _transcribe(messages: _Messages) -> str:
+    if len(messages) == 1:
+        return str(messages[0]["content"])
+    return "\n\n".join(f"{each['role']}: {each['content']}" for each in messages)
+
+
+def _choose_limit(expected: str) -> int:
+    """Return a token limit that fits the answer; a power of two, since equal limits are batched together."""
+    num_tokens = Problem.max_new_tokens
+    while num_tokens < len(expected.encode()):
+        num_tokens *= 2
+    return num_tokens

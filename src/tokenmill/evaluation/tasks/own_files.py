@@ -1,0 +1,174 @@
+"""The files among the tasks of the section ``benchmarks``: definitions in YAML, their rows, conversations.
+
+    sums.yaml ──▶ tasks      sums.jsonl ──▶ items      sums.train.jsonl ──▶ shots      chats.csv ──▶ items
+
+A definition's rows are the given files that are named after its task. Without such, they are the other given
+files if it is the only definition, or else the files of its name in its own folder.
+"""
+
+import glob
+import logging
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from tokenmill import storage
+from tokenmill.errors import ConfigError
+from tokenmill.evaluation.evaluate_config import EvaluateConfig
+from tokenmill.evaluation.grading.answers import check_judge
+from tokenmill.evaluation.grading.sandbox import Sandbox
+from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
+from tokenmill.evaluation.tasks.conversations import ConversationsConfig
+from tokenmill.evaluation.tasks.definitions import read_definition
+from tokenmill.evaluation.tasks.items import PREPARED, REWARD, Item, Problem, whole_file
+from tokenmill.evaluation.tasks.manager import TaskManager
+from tokenmill.evaluation.tasks.suites import Suite
+from tokenmill.executors.inputs.listing import list_input
+from tokenmill.executors.job import Piece
+
+__all__: list[str] = []
+
+_YAML = (".yaml", ".yml")
+_ROW_SUFFIXES = re.compile(r"\.(jsonl?|csv|tsv|parquet|arrow)(\.\w+)?$")
+_log = logging.getLogger("tokenmill.driver")
+
+
+@dataclass(kw_only=True)
+class TaskFiles:
+    """The inputs of an evaluation's job."""
+
+    items: list[str]
+    """Names of built-in benchmarks, and paths."""
+    definitions: list[str] = field(default_factory=list)
+    shots: list[str] = field(default_factory=list)
+    formats: dict[str, str] = field(default_factory=dict)
+    """Pattern of a file's name -> the defined task whose rows it holds."""
+
+    def has_conversations(self, columns: Mapping[str, str] | None) -> bool:
+        """Return whether a file among the items has the rows that fine-tuning reads."""
+        options = ConversationsConfig(columns=columns or {})
+        manager = TaskManager("", self.formats, {}, list_pieces(self.definitions), (), options)
+        return any(map(manager.holds_conversations, list_pieces(self.items)))
+
+
+@dataclass(kw_only=True)
+class TaskKinds:
+    """What the tasks need of a model."""
+
+    has_conversations: bool = False
+    with_choices: list[str] = field(default_factory=list)
+    """The tasks that are scored by log-probabilities."""
+
+
+def check_task_files(files: TaskFiles, config: EvaluateConfig, option: Callable[..., str]) -> TaskKinds:
+    """Read the user's conversations and defined tasks before any job starts; warn of rows that are left out.
+
+    ``option`` spells an option of the section, with its values, for messages.
+
+    Raises:
+        ConfigError: a judge is unknown, missing or has nothing to judge, or few-shot examples are missing.
+        InputError: rows cannot be read.
+    """
+    definitions = list_pieces(files.definitions)
+    shots = list_pieces(files.shots)
+    manager = TaskManager(config.suite, config.formats, config.asks, definitions, shots, config.conversations)
+    for name in filter(manager.lacks_shots, dict.fromkeys(files.formats.values())):
+        fix = f"put {name}.train.jsonl beside its definition, or ask without examples: {option('shots', 0)}"
+        raise ConfigError("a task has no rows for its few-shot examples", where=name, fix=fix)
+    kinds = TaskKinds()
+    names = [name for name in files.items if name in BENCHMARKS]
+    judges: set[str] = set()
+    for piece in list_pieces(files.items):
+        name = manager.format_of(piece)
+        is_chat = manager.holds_conversations(piece)
+        kinds.has_conversations |= is_chat
+        if name in BENCHMARKS:
+            names.append(name)
+            continue
+        is_prepared = name == PREPARED and not is_chat  # such files may be large
+        items = list(manager.read(piece, 1 if is_prepared else config.max_items))
+        judges |= {item.judge for item in items if isinstance(item, Problem) and not is_prepared}
+        kinds.with_choices += dict.fromkeys(item.task for item in items if isinstance(item, Item))
+    kinds.with_choices += [name for name in names if manager.options_of(name).formulation != "generative"]
+    _check_judges(judges, kinds, config, option)
+    for warning in manager.warnings:
+        _log.warning("%s", warning)
+    return kinds
+
+
+def _check_judges(
+    judges: set[str], kinds: TaskKinds, config: EvaluateConfig, option: Callable[..., str]
+) -> None:
+    if REWARD in judges and config.writing.reward is None:
+        raise ConfigError("the judge reward has no function", fix=option("judge", "MODULE.FUNCTION"))
+    if config.conversations and not kinds.has_conversations and REWARD not in judges:
+        raise ConfigError(
+            "no task has a use for a judge or for names of columns",
+            where=f"{option('judge', '…')}, {option('columns', '…')}",
+            expected="a file of conversations among the tasks, or a definition with judge: reward",
+        )
+    for judge in judges - {REWARD}:
+        check_judge(judge, Sandbox(config.writing.sandbox))
+
+
+def sort_task_files(names: Sequence[str]) -> TaskFiles:
+    """Return the benchmarks and paths of the section by their use.
+
+    Raises:
+        ConfigError: a definition is wrong, is that of a suite, or has no rows.
+    """
+    definitions = [name for name in names if name.endswith(_YAML)]
+    files = TaskFiles(items=[name for name in names if name not in definitions], definitions=definitions)
+    pieces = list_pieces(definitions)
+    for piece in pieces:
+        task = read_definition(piece)
+        if isinstance(task, Suite):
+            raise ConfigError(
+                "the definition of a suite among the tasks",
+                where=piece.url,
+                fix="name the files of its tasks; or: tokenmill run evaluate --set inputs.tasks=FOLDER …",
+            )
+        paths = _find_rows(task.name, piece.url, files.items, is_only=len(pieces) == 1)
+        shots = [path for path in paths if _holds_shots(path, task.name)]
+        files.shots += shots
+        files.items = [path for path in dict.fromkeys([*files.items, *paths]) if path not in shots]
+        files.formats |= {glob.escape(_file_name(one.url)): task.name for one in list_pieces(paths)}
+    return files
+
+
+def list_pieces(paths: Sequence[str]) -> list[Piece]:
+    """Return the files at some paths; names of built-in benchmarks are passed over."""
+    urls = [storage.absolute(path) for path in paths if path not in BENCHMARKS]
+    return [whole_file(file.url, num_bytes=file.num_bytes) for url in urls for file in list_input(url)]
+
+
+def _find_rows(task: str, definition_url: str, given: Sequence[str], *, is_only: bool) -> list[str]:
+    paths = [path for path in given if path not in BENCHMARKS]
+    folder = definition_url.rpartition("/")[0]
+    beside = [
+        storage.join(folder, name)
+        for name in sorted(storage.list_names(folder))
+        if name.startswith(f"{task}.") and _ROW_SUFFIXES.search(name)
+    ]
+    shots = [path for path in paths if _holds_shots(path, task)]
+    others = [path for path in paths if path not in shots]
+    rows = [path for path in others if _file_name(path).startswith((f"{task}.", f"{task}-"))]
+    if not rows and is_only:
+        rows = others
+    rows = rows or [path for path in beside if not _holds_shots(path, task)]
+    if not rows:
+        raise ConfigError(
+            f"the task {task} has no rows",
+            where=definition_url,
+            expected=f"a file such as {task}.jsonl or {task}.csv",
+            fix="put it beside the definition, or name it among the tasks",
+        )
+    return rows + (shots or [path for path in beside if _holds_shots(path, task)])
+
+
+def _holds_shots(path: str, task: str) -> bool:
+    return _file_name(path).startswith(f"{task}.train.")
+
+
+def _file_name(path: str) -> str:
+    return path.rpartition("/")[2]

@@ -1,0 +1,187 @@
+"""``tokenmill evaluate`` on the rows that ``sft`` reads, on a task's YAML, by a reward, behind an API."""
+
+import json
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+from chat_models import TEMPLATES
+from typer.testing import CliRunner
+
+import tokenmill
+from tokenmill.alignment.rows import RowEncoder
+from tokenmill.cli import app
+from tokenmill.errors import ConfigError, InputError, JobError
+from tokenmill.evaluation.evaluate_config import GenerativeConfig
+from tokenmill.evaluation.generation import _prompt
+from tokenmill.evaluation.tasks.items import whole_file
+from tokenmill.evaluation.tasks.manager import TaskManager
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.special import TEMPLATE_NAME
+from tokenmill.tokens.tokenizer import Tokenizer
+
+ASKED = [{"role": "user", "content": "Why?"}]
+ANSWER = [{"role": "assistant", "content": "Because."}]
+SHAREGPT = [
+    ("system", "Be brief."),
+    ("human", "Hi"),
+    ("gpt", "Hello"),
+    ("human", "Why?"),
+    ("gpt", "Because."),
+]
+FORMS = [
+    {"messages": ASKED + ANSWER},
+    {"prompt": "Why?", "completion": "Because."},
+    {"prompt": ASKED, "completion": ANSWER},
+    {"Question": "Why?", "Answer": "Because.", "system": "Be brief."},
+    {"instruction": "Why?", "input": "It rains.", "output": "Because.", "history": [["Hi", "Hello"]]},
+    {"conversations": [{"from": role, "value": text} for role, text in SHAREGPT]},
+    {"chosen": "Human: Why?\n\nAssistant: Because.", "rejected": "Human: Why?\n\nAssistant: No."},
+]
+TASK = 'kind: generative\nname: my-sevens\nquery: "Say {{ number }}."\n'
+REWARDS = """
+def length(prompts, completions, number, **columns):
+    return [len(completion) * int(factor) for completion, factor in zip(completions, number)]
+
+def nothing(completions, **columns):
+    return [None] * len(completions)
+
+def counted(completion_ids, **columns):
+    return [len(ids) for ids in completion_ids]
+"""
+
+
+class Provider(BaseHTTPRequestHandler):
+    """A chat API that answers "Seven", and refuses the prompts that have a word."""
+
+    def do_POST(self):
+        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        self.server.requests.append((self.path, self.headers["Authorization"], body))
+        status, value = 200, {"choices": [{"message": {"content": "Seven"}, "finish_reason": "stop"}]}
+        if self.server.filtered in json.dumps(body):
+            status, value = 400, {"error": {"message": "The prompt was filtered."}}
+        data = json.dumps(value).encode()
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(data)))
+        self.end_headers()
+        self.wfile.write(data)
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def server(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    Path("own_rewards.py").write_text(REWARDS)
+    lines = [f"Be brief.,Problem {n}.,{'Seven' if n < 30 else 'Seven days'}" for n in range(40)]
+    Path("chats.csv").write_text("\n".join(["system,question,answer", *lines, "Be brief.,Open., \n"]))
+    with ThreadingHTTPServer(("127.0.0.1", 0), Provider, bind_and_activate=False) as found:
+        found.request_queue_size = 64
+        found.server_bind()
+        found.server_activate()
+        found.requests, found.filtered = [], "Problem 23."
+        found.url = f"http://127.0.0.1:{found.server_port}/v1"
+        threading.Thread(target=found.serve_forever, args=(0.01,), daemon=True).start()
+        yield found
+        found.shutdown()
+
+
+def write_rows(name, rows):
+    Path(name).write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def evaluate(server, *tasks, **options):
+    return tokenmill.evaluate(
+        "theirs", tasks=tasks, endpoint=server.url, executor="local", quiet=True, **options
+    )
+
+
+@pytest.mark.parametrize("row", FORMS)
+def test_a_row_is_asked_with_the_prompt_that_sft_trains_on(row, trained_model, tmp_path):
+    base = load_tokenizer(trained_model.tokenizer)
+    tokenizer = Tokenizer(base.data, files={**base.companions(), TEMPLATE_NAME: TEMPLATES["plain"].encode()})
+    write_rows(tmp_path / "mine.jsonl", [row])
+    [problem] = TaskManager("", {}, {}, (), ()).read(whole_file(str(tmp_path / "mine.jsonl")))
+    example = RowEncoder(tokenizer, as_chat=True, max_tokens=2048).conversations(row)[-1]
+    trained = tokenizer.decode([*example.prompt, *example.answers[0].ids])
+    asked = tokenizer.decode(_prompt(tokenizer, problem, GenerativeConfig()).ids)
+    assert (problem.task, problem.answers) == ("mine", ("Because.",))
+    assert trained.startswith(asked)
+    assert trained.removeprefix(asked).lstrip().startswith("Because.")
+
+
+def test_a_served_model_on_a_csv_with_one_refused_prompt(server, caplog):
+    Path("key").write_text("sk-0123456789abcdef")
+    Path("key").chmod(0o600)
+    words = ["evaluate", "team/theirs", "--endpoint", server.url, "--api-key-file", "key"]
+    done = CliRunner().invoke(app, [*words, "--tasks", "chats.csv", "--executor", "local"])
+    assert done.exit_code == 0, done.output
+    printed = " ".join(done.stdout.split())
+    assert "chats exact match 40 72.5 ± 7.1 1 refused of 40 answers" in printed  # 29 of 40
+    assert "word f1 89.2" in printed  # and 2/3 for each of the last ten
+    assert "the endpoint refused 1 of 40 prompts" in printed
+    assert "400 The prompt was filtered." in printed
+    assert "1 of 41 rows are not scored (empty_answer)" in caplog.text + done.output
+    path, key, body = server.requests[0]
+    assert (path, key, body["model"]) == ("/v1/chat/completions", "Bearer sk-0123456789abcdef", "team/theirs")
+    assert [message["role"] for message in body["messages"]] == ["system", "user"]
+    assert not any(b"sk-0123" in file.read_bytes() for file in Path("runs").rglob("*") if file.is_file())
+
+
+def test_many_refusals_fail_and_are_asked_again(server):
+    server.filtered = "Problem 2"
+    with pytest.raises(JobError, match=r"(?s)too often.*--max-refused-share"):
+        evaluate(server, "chats.csv")
+    server.filtered = "nothing"
+    assert evaluate(server, "chats.csv").rows[0]["value"] == 0.75
+
+
+def test_a_definition_finds_its_rows_and_is_judged_by_a_reward(server):
+    Path("task.yaml").write_text(TASK + "judge: reward\nnum_shots: 1\nsolution: ' So.'\n")
+    write_rows("my-sevens.jsonl", [{"number": 1}, {"number": 3}])
+    with pytest.raises(ConfigError, match=r"my-sevens\.train\.jsonl"):
+        evaluate(server, "task.yaml", judge="own_rewards.length")
+    write_rows("my-sevens.train.jsonl", [{"number": 9}])
+    [row] = evaluate(server, "task.yaml", judge="own_rewards.length").rows
+    assert (row["benchmark"], row["metric"], row["value"], row["stderr"]) == ("my-sevens", "reward", 10, 5)
+    assert server.requests[0][2]["messages"][0]["content"].startswith("Say 9. So.")
+    with pytest.raises(JobError, match="an answer has no reward"):
+        evaluate(server, "task.yaml", judge="own_rewards.nothing")
+
+
+def test_a_checkpoint_continues_prompts_without_answers(server, trained_model):
+    write_rows("prompts.jsonl", [{"text_in": "the cat"}, {"text_in": "the dog"}])
+    options = {"tasks": "prompts.jsonl", "judge": "own_rewards.counted", "columns": {"prompt": "text_in"}}
+    options |= {"tokenizer": trained_model.tokenizer[0].url, "max_new_tokens": 1, "device": "cpu"}
+    model = Path(trained_model.checkpoint[0].url).parent
+    with pytest.raises(ConfigError, match=r"(?s)no chat template.*--no-chat"):
+        tokenmill.evaluate(model, executor="local", quiet=True, **options)
+    [row] = tokenmill.evaluate(model, executor="local", quiet=True, chat=False, **options).rows
+    assert (row["metric"], row["value"], row["num_items"]) == ("reward", 1, 2)
+
+
+@pytest.mark.parametrize(
+    ("tasks", "options", "message"),
+    [
+        (["chats.csv", "piqa"], {}, "no log-probabilities"),
+        (["chats.csv"], {"judge": "numbr"}, "unknown judge"),
+        (["chats.csv"], {"judge": "own_rewards.lenght"}, "length"),
+        (["chats.csv"], {"device": "cpu"}, "--device"),
+        (["piqa"], {"judge": "number"}, "no task has a use"),
+        (["task.yaml"], {}, "has no rows"),
+        (["task.yaml", "numbers.jsonl"], {}, "--judge MODULE.FUNCTION"),
+        (["prompts.jsonl"], {}, "--columns"),
+        (["numbers.jsonl"], {}, "--columns"),
+    ],
+)
+def test_what_cannot_work_is_refused_before_any_request(server, tasks, options, message):
+    Path("task.yaml").write_text(TASK + "judge: reward\n")
+    write_rows("numbers.jsonl", [{"number": 1}])
+    write_rows("prompts.jsonl", [{"prompt": "Why?"}])
+    with pytest.raises((ConfigError, InputError), match=message):
+        evaluate(server, *tasks, **options)
+    assert not server.requests
+    assert not Path("runs").exists()
