@@ -34,9 +34,16 @@ from tokenmill.api.notifications import (
     warn_if_detached,
     warn_of_unsaved_targets,
 )
-from tokenmill.api.options import ControllerOption, DetachOption, Output, is_main_thread, stdout_to_stderr
+from tokenmill.api.options import (
+    ControllerOption,
+    DetachOption,
+    DetailsOption,
+    Output,
+    is_main_thread,
+    stdout_to_stderr,
+)
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement, site_of
-from tokenmill.api.plan_view import show_plan
+from tokenmill.api.plan_view import PlanView, show_plan
 from tokenmill.api.preparing import prepare_run
 from tokenmill.api.saved_command import SavedCommand, describe_command, save_command
 from tokenmill.api.used_weights import print_commits
@@ -67,7 +74,7 @@ from tokenmill.operations.planning.needs import estimate_seconds
 from tokenmill.operations.planning.planned_times import save_planned_seconds
 from tokenmill.operations.progress import progress
 from tokenmill.operations.results import print_next, print_results, results_of
-from tokenmill.operations.tables import print_views
+from tokenmill.operations.tables import print_completion, print_views
 from tokenmill.operations.watch import JobView, Watcher, plain
 from tokenmill.recipes.upgrades import load_for_run
 
@@ -91,6 +98,7 @@ class RunMode:
     controller: ControllerOption = "process"
     hardware: HardwareOption = ""
     release: ReleaseOption = False
+    details: DetailsOption = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -166,6 +174,7 @@ def start_run(
         detach=detach,
         retry_failed=run.retry_failed,
         shows_results=run.shows_results,
+        details=manner.details,
         command=run.command,
     )
     if not run.is_recorded:
@@ -186,7 +195,9 @@ def _show_dry_run(
 ) -> None:
     if not run.is_recorded:
         check_targets(run.run_dir, telling, executor, worker.redactor() | recipe_redactor(run.recipe))
-    show_plan(output, run.recipe, run.run_dir, executor, manner.hardware)
+    is_brief = output.is_brief(details=manner.details)
+    view = PlanView(has_details=not is_brief, has_one_script=is_brief)
+    show_plan(output, run.recipe, run.run_dir, executor, manner.hardware, view)
     preview_controller(run.recipe, run.run_dir, executor, manner.controller)
 
 
@@ -294,6 +305,7 @@ class DriverArguments:
     retry_failed: bool = False
     relay: Callable[[], bool] | None = None
     shows_results: bool = True
+    details: bool = False
     command: SavedCommand | None = None
     planned_seconds: Mapping[str, float] = field(default_factory=dict)
 
@@ -380,7 +392,7 @@ def _drive_and_report(
             page = reports.write_report(run_dir, notifier.redactor)
             notifier.count_warnings()
             if work.shows_results or error is not None:
-                _show_results(run_dir, final, page, error, output)
+                _show_results(run_dir, final, page, error, output, details=work.details)
 
 
 @contextlib.contextmanager
@@ -402,7 +414,13 @@ def _on_interrupt(number: int, frame: FrameType | None) -> None:
 
 
 def _show_results(
-    run_dir: str, views: Sequence[JobView], page: str, error: BaseException | None, output: Output
+    run_dir: str,
+    views: Sequence[JobView],
+    page: str,
+    error: BaseException | None,
+    output: Output,
+    *,
+    details: bool,
 ) -> None:
     report = storage.read_json(storage.join(run_dir, "report.json"))
     value = {"run": run_dir, "report": page, "jobs": [plain(view) for view in views]}
@@ -411,10 +429,15 @@ def _show_results(
     def text() -> None:
         # The error has the reasons, and the bill has the real price.
         bill = report["bill"]
-        print_views(views, has_reasons=not isinstance(error, JobError))
+        is_brief = output.is_brief(details=details)
+        is_clean = all(view.status.state == "complete" and not view.status.failed for view in views)
+        if is_brief and is_clean and error is None:
+            print_completion(views)
+        else:
+            print_views(views, has_reasons=not isinstance(error, JobError))
         print_bill(bill)
         print_results(report)
         print(f"\nreport: {page}")
-        print_next(report, run_dir)
+        print_next(report, run_dir, is_brief=is_brief)
 
     output.show(value, text, quiet=page)

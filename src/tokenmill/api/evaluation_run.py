@@ -11,7 +11,7 @@ from tokenmill import recipes, storage
 from tokenmill.api.driving import RecipeRun, RunMode, start_run
 from tokenmill.api.evaluation_results import ranked_models
 from tokenmill.api.notifications import NotifyOptions
-from tokenmill.api.options import ControllerOption, DetachOption, Output, SetOption
+from tokenmill.api.options import ControllerOption, DetachOption, DetailsOption, Output, SetOption
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.api.used_weights import choose_run_dir, print_origin
 from tokenmill.config import Override, Place, Values, parse_overrides, parse_yaml, unknown
@@ -136,6 +136,7 @@ class EvaluationRunOptions:
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Fetch benchmarks but no weights, show the plan and stop.")
     ] = False
+    details: DetailsOption = False
     detach: DetachOption = False
     controller: ControllerOption = "process"
 
@@ -185,7 +186,9 @@ def score_models(
     run_dir = choose_run_dir(
         run_dir, [path for paths in located.values() for path in paths if path], is_fixed=is_fixed
     )
-    manner = RunMode(dry_run=options.dry_run, detach=options.detach, controller=options.controller)
+    manner = RunMode(
+        dry_run=options.dry_run, detach=options.detach, controller=options.controller, details=options.details
+    )
     work = RecipeRun(recipe=loaded, run_dir=run_dir, retry_failed=True, shows_results=False)
     start_run(work, manner, placement, telling, output)
     return Evaluation(run_dir=run_dir) if options.dry_run else _show(run_dir, origins, output)

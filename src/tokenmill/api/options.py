@@ -21,6 +21,12 @@ DetachOption = Annotated[
         "--detach", help="Submit to SLURM and return; a small job behind the queued ones continues the run."
     ),
 ]
+DetailsOption = Annotated[
+    bool,
+    typer.Option(
+        "--details", help="Show all jobs, outputs and batch scripts; the default into a pipe or file."
+    ),
+]
 AllowModulesOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -66,6 +72,10 @@ class Output:
                 print(quiet, end="\n" if quiet else "", file=data_stream())
             else:
                 table()
+
+    def is_brief(self, *, details: bool) -> bool:
+        """Return whether a person reads the output at a terminal, and has not asked for details."""
+        return sys.stdout.isatty() and not (details or self.json or self.quiet)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -36,7 +36,7 @@ from tokenmill.html import units
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.summary import summarize_plan
 from tokenmill.operations.planning.summary_text import print_summary
-from tokenmill.operations.tables import print_plan
+from tokenmill.operations.tables import print_one_script, print_plan
 from tokenmill.recipes.upgrades import load_for_run
 
 __all__ = ["RunPlan", "show_plan"]
@@ -64,6 +64,8 @@ class PlanView:
 
     has_details: bool = True
     """Whether tables and scripts follow the summary. If not, warnings appear only in the summary."""
+    has_one_script: bool = False
+    """Whether one batch script comes before a summary without details, which so stays on the screen."""
     warnings: list[str] = field(default_factory=list)
 
     def warn(self, text: str) -> None:
@@ -163,6 +165,8 @@ def show_plan(
     quiet = "\n".join(f"{preview.name} {preview.state}" for preview in previews)
 
     def show() -> None:
+        if view.has_one_script:
+            print_one_script(previews, summary.longest_job)
         print_summary(summary, recipe, has_details=view.has_details)
         if view.has_details:
             totals = _describe_totals(hours, cost, value["typical_core_hours"], site.core_hour_cost)

@@ -59,6 +59,7 @@ class RunKeywords(DriverKeywords, PlanKeywords, total=False):
     """The options of ``run``."""
 
     release: bool
+    details: bool
 
 
 def run(

@@ -1,6 +1,5 @@
 """``tokenmill plan``."""
 
-import sys
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -78,7 +77,7 @@ def plan(
         )
         check_estimates(predicted)
         return
-    is_brief = sys.stdout.isatty() and not (foresight.details or has_pilot or output.json or output.quiet)
+    is_brief = output.is_brief(details=foresight.details or has_pilot)
     view = PlanView(has_details=not is_brief)
     with view.keeping_log():
         loaded = load_for_plan(recipe, run_dir, overrides, foresight.hardware, output, view)

@@ -15,6 +15,7 @@ from tokenmill.api.driving import (
     start_run,
 )
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
+from tokenmill.api.options import DetailsOption
 from tokenmill.api.placement import PlacementOptions, load_placement, use_frozen_code
 from tokenmill.api.saved_command import load_changed, read_command
 from tokenmill.cli.command import (
@@ -50,6 +51,7 @@ class ResumeOptions(PlacementOptions):
     ] = False
     overrides: SetOption = None
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and stop.")] = False
+    details: DetailsOption = False
 
 
 @command
@@ -69,6 +71,7 @@ def resume(
     update_code = given.pop("update_code", False)  # it is not saved for later commands
     overrides = parse_overrides(given.pop("overrides", None))
     dry_run = given.pop("dry_run", False)
+    details = given.pop("details", False)
     if overrides:
         read_command(run_dir)  # without one, the run's frozen code may not know the option
     chosen = load_placement(run_dir, PlacementOptions(**given))
@@ -88,7 +91,7 @@ def resume(
                 keeps_code=not update_code,
                 retry_failed=True,
             )
-        manner = RunMode(dry_run=dry_run, detach=detach, controller=controller)
+        manner = RunMode(dry_run=dry_run, detach=detach, controller=controller, details=details)
         start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
 
 

@@ -153,8 +153,11 @@ def _print_skipped(job: Mapping[str, Any]) -> None:
         print(f"  and {count - _MAX_ROWS:,} more; the logs of the job name all")
 
 
-def print_next(report: Mapping[str, Any], run_dir: str) -> None:
-    """Print the outputs of a complete run, and the command to try a model that it trained."""
+def print_next(report: Mapping[str, Any], run_dir: str, *, is_brief: bool = False) -> None:
+    """Print the outputs of a complete run, and the command to try a model that it trained.
+
+    If ``is_brief``, a run with a model names no ports, and any other only those of its last jobs.
+    """
     latest = storage.join(run_dir, "latest")
     if report["totals"]["state"] != "complete" or not storage.exists(latest):
         return
@@ -165,8 +168,12 @@ def print_next(report: Mapping[str, Any], run_dir: str) -> None:
         if port not in job.get("released", ())
     ]
     print(f"results: {latest}/")
-    print(_wrap(" ".join(ports)))
     kinds = {port.partition("/")[2] for port in ports}
+    last = {job["name"] for job in report["jobs"] if job["is_last"]}
+    if not is_brief:
+        print(_wrap(" ".join(ports)))
+    elif "checkpoint" not in kinds:
+        print(_wrap(" ".join(port for port in ports if port.partition("/")[0] in last)))
     modules = _allowed_modules(run_dir)
     model = shlex.quote(run_dir)
     allowed = "".join(f" --allow-module {module}" for module in modules)

@@ -10,8 +10,9 @@ from typing import Any
 from tokenmill.executors.control.preview import JobPreview
 from tokenmill.executors.events import Event
 from tokenmill.executors.secrets.streams import clean_text, filtered_streams
-from tokenmill.html.units import duration, hours, moment, price
+from tokenmill.html.units import counted, duration, hours, moment, price
 from tokenmill.operations.alerts.log import event_line
+from tokenmill.operations.cost import total
 from tokenmill.operations.funnel import list_content
 from tokenmill.operations.job_labels import shards_done, time_left_label
 from tokenmill.operations.training_labels import goodput_label, goodput_rows, progress_label
@@ -28,6 +29,7 @@ __all__ = [
     "terminal_width",
 ]
 
+_MAX_NAMED_JOBS = 12
 _MAX_REASONS = 4
 """Reasons for dropped documents that are shown for each job; the report shows more."""
 _MAX_WIDTH = 100
@@ -65,6 +67,17 @@ def print_views(views: Sequence[JobView], *, has_reasons: bool = True) -> None:
         notes = [message, time_left_label(view) if status.state == "running" else ""]
         if any(notes):
             print(f"{status.name}: {', '.join(filter(None, notes))}")
+
+
+def print_completion(views: Sequence[JobView]) -> None:
+    """Print one line in place of the table of jobs that are all complete, and their messages."""
+    usage = total([view.usage for view in views])
+    cost = f", {price(usage.cost)} in cost" if usage.cost else ""
+    used = f"{duration(usage.task_seconds)} of task time, {hours(usage.core_hours)} core-hours{cost}"
+    print(f"complete: {counted(len(views), 'job')}, {used}")
+    for view in views:
+        if view.status.message:
+            print(f"{view.status.name}: {view.status.message}")
 
 
 def print_trainings(views: Sequence[JobView]) -> None:
@@ -170,6 +183,25 @@ def _shards_label(preview: JobPreview) -> str:
     if preview.shards is not None:
         return str(preview.shards)
     return f"about {preview.size.num_shards}" if preview.size.seconds else "later"
+
+
+def print_one_script(previews: Sequence[JobPreview], preferred: str) -> None:
+    """Print the batch script of the preferred job, or else the first one; name the jobs of the others."""
+    scripted = [preview for preview in previews if preview.scripts]
+    if not scripted:
+        return
+    own = (one for one in scripted if preferred in (one.group.jobs if one.group else (one.name,)))
+    shown = next(own, scripted[0])
+    names = ", ".join(shown.group.jobs) if shown.group else shown.name
+    note = f": its shards are known later; shown for {shown.tasks} tasks"
+    print(
+        f"--- {names}{note if shown.shards is None and shown.arrays else ''}\n{shown.scripts[0].rstrip()}\n"
+    )
+    if num_others := sum(len(one.scripts) for one in scripted) - 1:
+        others = [one.name for one in scripted if one is not shown or one.scripts[1:]]
+        listed = ", ".join(others[:_MAX_NAMED_JOBS]) + (", ..." if others[_MAX_NAMED_JOBS:] else "")
+        print_wrapped(f"--details shows {counted(num_others, 'more script')}: {listed}")
+        print()
 
 
 def print_plan(previews: Sequence[JobPreview], last: str) -> None:

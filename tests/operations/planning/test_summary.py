@@ -91,10 +91,32 @@ def test_a_terminal_gets_the_summary_alone() -> None:
     assert not Path("run").exists()
 
 
-@pytest.mark.parametrize("command", [("plan", "--details"), ("run", "--dry-run")])
-def test_scripts_follow_at_a_terminal_on_request(command: tuple[str, str]) -> None:
+@pytest.mark.parametrize("command", [("plan", "--details"), ("run", "--dry-run", "--details")])
+def test_scripts_follow_at_a_terminal_on_request(command: tuple[str, ...]) -> None:
     text = "\n".join(at_terminal(*command, *DATA, *SLURM))
     assert text.index("stops    nothing found") < text.index("#SBATCH") < text.index("nothing was written")
+
+
+def test_a_dry_run_at_a_terminal_shows_one_script_and_names_the_others() -> None:
+    write_recipe(["clean", "second", "third"])
+    rows = at_terminal("run", "--dry-run", *DATA, *SLURM)
+    assert sum(row.startswith("#!") for row in rows) == 1
+    assert "--details shows 2 more scripts: second, third" in rows
+    assert rows[-2].startswith("stops")
+    assert piped("run", "--dry-run", *DATA, *SLURM).count("\n#!") == 3
+
+
+def test_a_run_at_a_terminal_ends_with_its_last_results() -> None:
+    write_recipe(["clean"], sharding={"mode": "whole"})
+    recipe = json.loads(Path("data.yaml").read_text())
+    recipe["jobs"]["again"] = recipe["jobs"]["clean"] | {"inputs": {"source": "clean.documents"}}
+    Path("data.yaml").write_text(json.dumps(recipe))
+    whole = piped("run", *DATA, "--executor=local")
+    assert "clean/documents" in whole
+    assert "core-hours\n" in whole
+    ending = "\n".join(at_terminal("run", *DATA, "--executor=local")).partition("complete: 2 jobs, ")[2]
+    assert "again/documents" in ending
+    assert "clean/documents" not in ending
 
 
 def test_warnings_of_twenty_jobs_fit_and_are_not_lost() -> None:
