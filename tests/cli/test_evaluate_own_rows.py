@@ -131,6 +131,19 @@ def test_a_served_model_on_a_csv_with_one_refused_prompt(server, caplog):
     assert not any(b"sk-0123" in file.read_bytes() for file in Path("runs").rglob("*") if file.is_file())
 
 
+def test_earlier_calls_and_tools_reach_the_server_in_openais_form(server):
+    call = {"role": "assistant", "tool_calls": [{"name": "add", "arguments": {"a": 3}}]}
+    turns = [*ASKED, call, {"role": "tool", "content": "7"}, {"role": "assistant", "content": "Seven"}]
+    tools = [{"type": "function", "function": {"name": "add", "parameters": {"type": "object"}}}]
+    write_rows("calls.jsonl", [{"messages": turns, "tools": tools}, {"messages": turns[:2], "tools": tools}])
+    assert evaluate(server, "calls.jsonl").rows[0]["value"] == 1
+    [(_, _, body)] = server.requests
+    _, asked, result = body["messages"]
+    assert json.loads(asked["tool_calls"][0]["function"]["arguments"]) == {"a": 3}
+    assert result["tool_call_id"] == asked["tool_calls"][0]["id"]
+    assert body["tools"][0]["function"]["name"] == "add"
+
+
 def test_many_refusals_fail_and_are_asked_again(server):
     server.filtered = "Problem 2"
     with pytest.raises(JobError, match=r"(?s)too often.*--max-refused-share"):

@@ -143,10 +143,7 @@ def start_run(
     run_dir = run.run_dir
     changes = [] if run.is_recorded else changed_jobs(run.recipe, run_dir)
     sys.stderr.writelines(f"{line}\n" for line in changes)
-    executor = make_executor(placement, run_dir, only_look=manner.dry_run)
-    if isinstance(executor, FreezesCode):
-        executor.code.keeps_snapshot = run.keeps_code
-    check_kind(manner.controller, executor)
+    executor = _make_checked_executor(run, manner, placement)
     _warn_of_stale_modules(run.recipe)
     loaded = run.recipe
     estimates: dict[str, JobEstimate] = {}
@@ -188,6 +185,14 @@ def start_run(
         raise
     if detach:
         leave_run(run_dir, manner.controller, executor)
+
+
+def _make_checked_executor(run: RecipeRun, manner: RunMode, placement: PlacementOptions) -> Executor:
+    executor = make_executor(placement, run.run_dir, only_look=manner.dry_run)
+    if isinstance(executor, FreezesCode):
+        executor.code.keeps_snapshot = run.keeps_code
+    check_kind(manner.controller, executor)
+    return executor
 
 
 def _show_dry_run(

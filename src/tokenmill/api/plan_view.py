@@ -159,9 +159,7 @@ def show_plan(
     jobs = [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
     value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": jobs}
     value |= {"typical_core_hours": _typical_hours(previews), "outlooks": plain_estimates(predicted)}
-    value |= {"budget": asdict(recipe.budget)} if recipe.budget else {}
-    value |= {"sweep": asdict(recipe.sweep)} if recipe.sweep else {}
-    value["summary"] = asdict(summary)
+    value |= _plain_budget_and_sweep(recipe) | {"summary": asdict(summary)}
     quiet = "\n".join(f"{preview.name} {preview.state}" for preview in previews)
 
     def show() -> None:
@@ -182,6 +180,11 @@ def show_plan(
     return RunPlan(
         jobs=by_name, estimates=value["outlooks"], core_hours=hours, cost=cost, summary=value["summary"]
     )
+
+
+def _plain_budget_and_sweep(recipe: Recipe) -> dict[str, Any]:
+    budget = {"budget": asdict(recipe.budget)} if recipe.budget else {}
+    return budget | ({"sweep": asdict(recipe.sweep)} if recipe.sweep else {})
 
 
 def _print_sweep_and_budget(recipe: Recipe) -> None:

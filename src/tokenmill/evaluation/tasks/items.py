@@ -130,6 +130,8 @@ def item_of(
             judge=question.judge,
             stops=question.stops,
             max_new_tokens=question.max_new_tokens,
+            chat=None,
+            row=None,
             **common,
         )
     return Item(

@@ -28,7 +28,6 @@ from tokenmill.errors import FormatError, InputError
 from tokenmill.tokens.chat.messages import ChatError, Message
 
 __all__ = [
-    "COLUMNS",
     "MAX_MESSAGES",
     "NAMES",
     "Content",
