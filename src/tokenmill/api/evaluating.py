@@ -62,6 +62,7 @@ class EvaluateKeywords(DriverKeywords, total=False):
     tokenizer: PathLike
     device: str
     plain: bool
+    details: bool
     run_dir: PathLike
     allow_modules: str | Sequence[str]
 

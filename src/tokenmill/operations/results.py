@@ -169,10 +169,10 @@ def print_next(report: Mapping[str, Any], run_dir: str, *, is_brief: bool = Fals
     ]
     print(f"results: {latest}/")
     kinds = {port.partition("/")[2] for port in ports}
-    last = {job["name"] for job in report["jobs"] if job["is_last"]}
     if not is_brief:
         print(_wrap(" ".join(ports)))
     elif "checkpoint" not in kinds:
+        last = {job["name"] for job in report["jobs"] if job["is_last"]}
         print(_wrap(" ".join(port for port in ports if port.partition("/")[0] in last)))
     modules = _allowed_modules(run_dir)
     model = shlex.quote(run_dir)

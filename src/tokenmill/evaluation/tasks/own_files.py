@@ -53,7 +53,7 @@ class TaskFiles:
 
 @dataclass(kw_only=True)
 class TaskKinds:
-    """What the tasks need of a model."""
+    """The kinds of the tasks, which decide a model's template and API."""
 
     has_conversations: bool = False
     with_choices: list[str] = field(default_factory=list)
