@@ -121,10 +121,9 @@ def test_two_runs_are_found_and_compared(browser, address, runs, odd_name, scree
         key = "jobs.train.config.schedule.peak_learning_rate"
         expect(page.locator(".options td")).to_have_text([key, "0.01", "0.001"])
         settle(page)
-        assert [trace["y"] for trace in read_traces(page, "loss")] == [
-            losses(runs / "first"),
-            losses(runs / odd_name),
-        ]
+        traces = read_traces(page, "loss")
+        assert [trace["y"] for trace in traces[:2]] == [losses(runs / "first"), losses(runs / odd_name)]
+        assert [trace["name"] for trace in traces[2:]] == ["held out", "held out"]
         assert page.inner_text(".scores").count("±") == 4
         page.mouse.move(*place_of_step(page, 25))
         expect(page.locator(".hovertext")).to_contain_text("firststep 25")
@@ -182,7 +181,7 @@ def test_zoom_axes_and_smoothing_are_in_the_address(browser, address):
 
     with visit(browser, address, run="first", x="tokens", logy=1, smooth=10) as page:
         settle(page)
-        raw, smooth, kept, deleted = read_traces(page, "loss")
+        raw, smooth, kept, deleted, _ = read_traces(page, "loss")
         assert smooth["y"][5] == pytest.approx(sum(raw["y"][4:7]) / 3)
         assert (deleted["x"], kept["x"]) == ([10 * 128], [20 * 128, 30 * 128])
         assert page.evaluate("document.querySelector('.js-plotly-plot').layout.yaxis.type") == "log"
@@ -199,4 +198,4 @@ def test_zoom_axes_and_smoothing_are_in_the_address(browser, address):
         expect(page.locator("#zoom-out")).to_be_hidden()
         settle(page)
         assert query()["x"] == "step"
-        assert read_traces(page, "heldout_loss")[0]["x"] == [10, 20, 30]
+        assert read_traces(page, "loss")[-1]["x"] == [10, 20, 30]

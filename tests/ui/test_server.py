@@ -19,13 +19,18 @@ import tokenmill
 from tokenmill import storage
 from tokenmill.cli import app
 from tokenmill.executors.events import Event, record_event
+from tokenmill.executors.gangs import curve_files
 from tokenmill.executors.nodes.exclusions import Exclusion, exclude_node
+from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.training_status import read_training_statuses
+from tokenmill.html import units
 from tokenmill.object_store.confinement import confined_to
 from tokenmill.training.monitoring.status import StatusWriter
 from tokenmill.ui.app import make_app
+from tokenmill.ui.query import Query
+from tokenmill.ui.series import read_options
 
-VIEWS = ("curves", "results", "scores", "items", "data", "jobs", "nodes", "logs", "scheduler")
+VIEWS = ("curves", "results", "scores", "items", "data", "options", "jobs", "nodes", "logs", "scheduler")
 
 
 @contextlib.contextmanager
@@ -112,6 +117,35 @@ def test_a_sweep_shows_its_members_side_by_side(runs):
         assert words(get("view", run="team/sweep")).endswith("peak_learning_rate 0.01 0.001")
         assert re.search(r"first .*<img", words(get("view", sort="loss")))
         assert re.search(r"<img.* first ", words(get("view", sort="-loss")))
+
+
+def test_the_list_has_results_and_the_options_that_differ(runs):
+    run = tokenmill.open_run(runs / "first")
+    [path] = run.outputs("evaluate", "results")
+    score = json.loads(Path(path).read_text())["tasks"]["quiz"]["metrics"]["accuracy_per_character"]["value"]
+    heldout = run.metrics("train")[-1]["heldout_loss"]
+    size = tokenmill.load_model(runs / "first").engine.model.config.num_parameters
+    with serving(runs) as get:
+        listed = words(get("view", sort="held-out loss"))
+        options = words(get("view", run="first", view="options"))
+    assert f"{heldout:.4g} quiz {score:.3f} {units.si(size)} peak_learning_rate 0.01 " in listed
+    assert "peak_learning_rate 0.01, 0.001 " in listed
+    assert "base model" not in listed
+    assert "jobs.train.config.schedule.peak_learning_rate 0.01 " in options
+    assert "inputs.documents" in options
+
+
+def test_the_last_heldout_loss_is_found_in_the_end_of_a_long_curve(copy, monkeypatch):
+    job = folders_of(str(copy))["train"].url
+    expected = tokenmill.open_run(copy).metrics("train")[-1]["heldout_loss"]
+    monkeypatch.setattr(curve_files, "_TAIL_BYTES", 777)
+    assert curve_files.read_last_value(job, "heldout_loss") == pytest.approx(expected)
+    assert curve_files.read_last_value(job, "reward") is None
+
+
+def test_curves_start_smoothed():
+    assert read_options(Query(), 1).smoothing > 0
+    assert read_options(Query([("smooth", "0")]), 1).smoothing == 0
 
 
 def test_the_right_items_are_as_many_as_the_score_says(runs):

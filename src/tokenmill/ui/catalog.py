@@ -8,11 +8,13 @@ from tokenmill.operations.runs.listing import RunSummary, RunWatch, find_runs, p
 from tokenmill.ui.caching import Polled, RecentResults, poll_seconds
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
+from tokenmill.ui.run_facts import RunFacts, read_facts
 from tokenmill.values import check_range
 
 __all__: list[str] = []
 
 MAX_COMPARED_RUNS = 32
+_NUM_STAGES = 200
 
 
 class RunCatalog:
@@ -23,11 +25,22 @@ class RunCatalog:
         self._urls = Polled(self._find, 2 * poll_seconds(*self.folders))
         self._summaries = Polled(self._summarize, poll_seconds(*self.folders))
         self._watches: dict[str, RunWatch] = {}
+        self._facts: dict[str, tuple[object, RunFacts]] = {}
         self._open = RecentResults(MAX_COMPARED_RUNS)
 
     def summaries(self) -> dict[str, RunSummary]:
         """Return the state of every run, by its name."""
         return self._summaries.get()
+
+    def facts(self, run: RunSummary) -> RunFacts:
+        """Return the further facts of a run; they are read again when it has made notable progress."""
+        version = (
+            run if run.state == "complete" else (run.created, run.state, int(_NUM_STAGES * run.progress))
+        )
+        known = self._facts.get(run.url)
+        if known is None or known[0] != version:
+            known = self._facts[run.url] = (version, RunFacts() if run.problem else read_facts(run.url))
+        return known[1]
 
     def runs(self, query: Query) -> list[OpenRun]:
         """Return the runs that a query names, at least one.

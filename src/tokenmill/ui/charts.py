@@ -3,10 +3,12 @@
 import threading
 import time
 from collections.abc import Sequence
+from dataclasses import asdict
 from typing import Any
 
 from tokenmill.checkpoint_index import list_steps
 from tokenmill.operations.curves.figures import choose_charts
+from tokenmill.operations.curves.labels import HELDOUT_PREFIX, base_metric
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.ui.query import Query
 from tokenmill.ui.series import SeriesOptions, build_series, read_options
@@ -42,7 +44,7 @@ class ChartSource:
                 notes += _remarks(training.label, series, options)
                 if series["is_behind"]:  # one at a time, or they would push each other out of the memory
                     break
-        charts = choose_charts(sorted({metric for series in shown for metric in series["lines"]}))
+        charts = _group_charts(sorted({metric for series in shown for metric in series["lines"]}))
         is_behind = any(series["is_behind"] for series in shown)
         return {"charts": charts, "trainings": shown, "notes": notes, "is_behind": is_behind}
 
@@ -72,6 +74,19 @@ class ChartSource:
         grows = reader.is_behind or now.jobs[training.job].status.state == "running"
         self._readers[key] = (reader, time.monotonic() + _KEEP_SECONDS if grows else 0.0)
         return reader
+
+
+def _group_charts(metrics: Sequence[str]) -> list[dict[str, Any]]:
+    """Return the charts; each has the held-out variants of its metric as ``heldout``, with their names."""
+    charts: dict[str, dict[str, Any]] = {}
+    for chart in choose_charts(metrics):
+        base = base_metric(chart.metric)
+        if chart.metric.startswith(HELDOUT_PREFIX) and base in charts:
+            name = chart.metric.partition("/")[2]
+            charts[base]["heldout"][chart.metric] = f"held out: {name}" if name else "held out"
+        else:
+            charts[chart.metric] = {**asdict(chart), "heldout": {}}
+    return list(charts.values())
 
 
 def _remarks(label: str, series: dict[str, Any], options: SeriesOptions) -> list[str]:

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from tokenmill.operations.curves.downsampling import choose_points, moving_average
 from tokenmill.operations.curves.figures import choose_charts
 from tokenmill.operations.curves.history import Curves
+from tokenmill.operations.curves.labels import HELDOUT_PREFIX
 from tokenmill.ui.query import Query
 from tokenmill.values import check_range
 
@@ -19,6 +20,7 @@ __all__: list[str] = []
 AXIS_COLUMNS = {"step": "step", "tokens": "consumed_tokens", "time": "time"}
 MAX_SMOOTHING = 10
 """The widest moving average, in percent of the points that are shown."""
+DEFAULT_SMOOTHING = 3
 _MAX_BUCKETS = 500
 """About the pixels of a chart."""
 _MIN_BUCKETS = 100
@@ -42,7 +44,7 @@ class SeriesOptions:
 
 def read_options(query: Query, num_trainings: int) -> SeriesOptions:
     """Return the options in an address."""
-    smoothing = query.number("smooth", 0.0)
+    smoothing = query.number("smooth", DEFAULT_SMOOTHING)
     check_range({"smooth": smoothing}, at_least=0, at_most=MAX_SMOOTHING)
     return SeriesOptions(
         axis=query.choice("x", AXIS_COLUMNS),
@@ -77,7 +79,8 @@ def build_series(curves: Curves, options: SeriesOptions, kept_steps: Collection[
     for chart in choose_charts(curves.metrics):
         if chart.is_main or options.has_all_metrics:
             line = _build_line(x, curves.column(chart.metric), steps, options)
-            if chart.metric == "learning_rate":  # it has no noise
+            # The first has no noise, and a held-out metric is a mean already.
+            if chart.metric == "learning_rate" or chart.metric.startswith(HELDOUT_PREFIX):
                 line.pop("smooth", None)
             if chart.metric in ("loss", "gradient_norm"):
                 line["spikes"] = {

@@ -46,6 +46,10 @@ AXES = ("step", "time", "consumed_tokens", "first_sample")
 _MAX_ROWS = 4096
 """More rows in a file would make every replacement slower, and fewer would make more files."""
 _MAX_FILE_BYTES = 1 << 28
+_MAX_HEADER_BYTES = 1 << 16
+_TAIL_BYTES = 1 << 21
+"""The end of a file that is searched for a last value: some ten thousand steps."""
+_NUM_TAIL_FILES = 4
 HELDOUT_SAMPLE = "heldout_sequences"
 """The size of the sample behind ``heldout_loss``. It is stored like a metric, but has no curve."""
 _SETTINGS = frozenset({"seq_len", "usual_heldout_sequences", "heldout_examples", "peak_learning_rate"})
@@ -153,6 +157,27 @@ def read_curve_file(url: str, known: CurveRows | None = None) -> CurveRows:
         got=str(header["format"]),
         fix="upgrade tokenmill",
     )
+
+
+def read_last_value(job_url: str, metric: str) -> float | None:
+    """Return a metric's last value from the ends of a job's newest files; None if it is not among them."""
+    for url in reversed(list_curve_files(job_url)[-_NUM_TAIL_FILES:]):
+        head = storage.read_range(url, 0, _MAX_HEADER_BYTES)
+        line, newline, _ = head.data.partition(b"\n")
+        if not newline:  # a new file may still be empty
+            continue
+        header = json.loads(line)
+        if metric not in header["metrics"] or header["format"] > FORMAT_VERSION:
+            continue
+        dtype = _row_dtype(len(header["metrics"]))
+        num_skipped = max(0, head.num_bytes - len(line) - 1 - _TAIL_BYTES) // dtype.itemsize
+        # The range begins a byte early, since S3 refuses one that begins at the end.
+        data = storage.read_range(url, len(line) + num_skipped * dtype.itemsize, 2 * _TAIL_BYTES).data[1:]
+        rows = CurveRows(tuple(header["metrics"]), np.frombuffer(data, dtype, len(data) // dtype.itemsize))
+        values = rows.column(metric)
+        if len(measured := values[np.isfinite(values)]):
+            return float(measured[-1])
+    return None
 
 
 class CurveWriter:

@@ -3,6 +3,7 @@ import { ask, changeAddress, element } from "./address.js";
 
 const NUM_COLOURS = 8;
 const DASHES = ["solid", "dash", "dot"];
+const HELDOUT_SYMBOLS = ["circle-open", "square-open", "diamond-open", "cross-open"];
 const MAX_DOTS = 40;
 const DOUBLE_CLICK_MS = 350;
 const MARKS = {
@@ -71,6 +72,19 @@ function lineTraces(training, line, axis, prefix) {
     traces.push({ ...points(line.spikes, "spike, rolled back, at step"), mode: "markers", marker, name: "spike" });
   }
   return traces;
+}
+
+// Beside other trainings the colour tells the training, and the symbol the held-out set.
+function heldoutTraces(training, names, axis, prefix) {
+  return Object.entries(names).flatMap(([metric, name], index) => {
+    const line = training.lines[metric];
+    if (!line) return [];
+    const colour = prefix ? training.colour : training.colour + index + 1;
+    const [trace] = lineTraces({ ...training, colour }, line, axis, `${prefix}${asText(name)}, `);
+    const symbol = HELDOUT_SYMBOLS[index % HELDOUT_SYMBOLS.length];
+    const marker = { symbol, size: line.x.length <= MAX_DOTS ? 9 : 4 };
+    return [{ ...trace, name: asText(name), mode: "lines+markers", marker, line: { ...trace.line, dash: "dot" } }];
+  });
 }
 
 // Marks have a y axis of their own, from 0 at the bottom to 1 at the top.
@@ -161,24 +175,29 @@ function releaseRemovedPlots() {
   }
 }
 
-async function drawChart(figure, trainings, address) {
+async function drawChart(figure, heldout, trainings, address) {
   const plot = figure.lastChild;
   const isFirst = !figure.previousSibling;
   plot.axis = chooseAxis(address, trainings);
+  const labelOf = (training) => (trainings.length > 1 ? `${asText(training.label)}<br>` : "");
   const traces = trainings.flatMap((training) => {
     const line = training.lines[figure.dataset.metric];
-    const prefix = trainings.length > 1 ? `${asText(training.label)}<br>` : "";
+    const prefix = labelOf(training);
     if (!line) return [];
     const marked = isFirst ? training : { ...training, marks: training.marks.filter((mark) => MARKS[mark.kind].hasLine) };
     return [...lineTraces(training, line, plot.axis, prefix), ...markTraces(marked, plot.axis, prefix)];
   });
+  for (const training of trainings) {
+    traces.push(...heldoutTraces(training, heldout, plot.axis, labelOf(training)));
+  }
   // An invisible point at each end of the training gives all charts the same range.
   const ends = trainings.flatMap((each) => [0, -1].map((n) => each.lines.loss?.x.at(n) / plot.axis.unit));
   if (!isFirst) traces.push({ x: ends, y: ends.map(() => 0), yaxis: "y2", mode: "none", hoverinfo: "skip" });
   const named = new Map(traces.filter((trace) => trace.name).map((trace) => [trace.name, trace]));
   named.forEach((trace) => (trace.showlegend = true));
   const isSmall = traces[0].y.every((y) => y < 1); // 5e-4 is more usual than 500µ
-  await Plotly.react(plot, traces, { ...buildLayout(address, plot.axis, isSmall), showlegend: isFirst }, CONFIG);
+  const showlegend = isFirst || Object.keys(heldout).length > 0;
+  await Plotly.react(plot, traces, { ...buildLayout(address, plot.axis, isSmall), showlegend }, CONFIG);
   if (!drawnPlots.has(plot)) listen(plot);
   drawnPlots.add(plot);
 }
@@ -192,6 +211,8 @@ export async function updateCharts(place, address, signal, tags) {
   document.getElementById("chart-notes").replaceChildren(...answer.notes.map((text) => element("p", "sentence", text)));
   arrangeFigures(place, answer.charts);
   releaseRemovedPlots();
-  for (const figure of [...place.children]) await drawChart(figure, answer.trainings, address);
+  for (const [index, figure] of [...place.children].entries()) {
+    await drawChart(figure, answer.charts[index].heldout, answer.trainings, address);
+  }
   return answer.is_behind;
 }

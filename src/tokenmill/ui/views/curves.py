@@ -7,7 +7,7 @@ from tokenmill.html.markup import Html, choices, join, note, section, tag
 from tokenmill.operations.training_labels import goodput_label, progress_label
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
-from tokenmill.ui.series import AXIS_COLUMNS, MAX_SMOOTHING
+from tokenmill.ui.series import AXIS_COLUMNS, DEFAULT_SMOOTHING, MAX_SMOOTHING
 from tokenmill.ui.trainings import ShownTraining, TrainingChoice, choose_trainings
 from tokenmill.ui.views.differences import render_differences
 from tokenmill.ui.views.scores import render_score_table
@@ -44,7 +44,9 @@ def render(runs: Sequence[OpenRun], query: Query) -> list[Html]:
 
 def _controls(*, has_samples: bool) -> Html:
     axes = tag("select", *(tag("option", axis) for axis in AXIS_COLUMNS), name="x")
-    slider = tag("input", type="range", name="smooth", min=0, max=MAX_SMOOTHING, step=0.25, value=0)
+    slider = tag(
+        "input", type="range", name="smooth", min=0, max=MAX_SMOOTHING, step=0.25, value=DEFAULT_SMOOTHING
+    )
     switches = (
         tag("label", tag("input", type="checkbox", name=name, value=1), label)
         for name, label in _SWITCHES.items()

@@ -1,21 +1,35 @@
-"""The options in which runs or the members of a sweep differ, under the keys that ``--set`` takes."""
+"""The options of a run, and those in which runs or a sweep's members differ, by the keys of ``--set``."""
 
-import json
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from tokenmill.differences import flatten, join_keys
 from tokenmill.errors import TokenmillError
-from tokenmill.html.markup import Html, note, section, table, tag
+from tokenmill.html.markup import Html, choices, note, section, table, tag
 from tokenmill.training.planning.sizing import sized_options
 from tokenmill.training.trainer_config import SIZE_INPUT
 from tokenmill.ui.open_run import OpenRun
-from tokenmill.ui.trainings import ShownTraining
+from tokenmill.ui.query import Query
+from tokenmill.ui.run_facts import format_options
+from tokenmill.ui.trainings import ShownTraining, has_curves
 
 __all__: list[str] = []
 
 _MAX_CHARACTERS = 200
 _JOB_KEYS = ("entry", "resources", "sharding")
+
+
+def render_options(run: OpenRun, query: Query) -> list[Html]:
+    """Return the inputs and the options of one of the run's jobs; at first those of its last training."""
+    jobs = list(run.now.jobs)
+    trainings = [job for job in jobs if has_curves(run, job)]
+    job = query.choice("job", dict.fromkeys([*trainings[-1:], *jobs]))
+    addresses = {name: query.only("run", "view").address(job=name) for name in jobs}
+    parts = [choices(addresses, job)]
+    for group, options in reversed(_read_options(run, [job]).items()):
+        rows = ([tag("code", f"{group}.{key}"), _cell(value)] for key, value in sorted(options.items()))
+        title = "Inputs" if group == "inputs" else f"Options of {job}"
+        parts.append(section(title, table(["option", "value"], rows, "options")))
+    return parts
 
 
 def render_differences(runs: Sequence[OpenRun], trainings: Sequence[ShownTraining]) -> Html:
@@ -57,7 +71,7 @@ def _read_options(run: OpenRun, jobs: Collection[str]) -> dict[str, dict[str, st
             values["inputs"] = {
                 name: now.origin(parent) + dot + port for name, (parent, dot, port) in sources.items()
             }
-            groups[f"jobs.{now.origin(job['name'])}"] = _format_options(values)
+            groups[f"jobs.{now.origin(job['name'])}"] = format_options(values)
     redacted: dict[str, dict[str, str]] = run.redactor.value(groups)
     return redacted
 
@@ -77,14 +91,6 @@ def _read_config(run: OpenRun, job: Mapping[str, Any]) -> Mapping[str, Any]:
             return {**config, SIZE_INPUT: f"its choices for {status.folder} are not shown: {error.what}"}
 
     return run.remember(("sized", job["name"]), status.folder, read_sized)
-
-
-def _format_options(values: Mapping[str, Any]) -> dict[str, str]:
-    options = flatten(values, enters_list=lambda items: any(isinstance(item, Mapping) for item in items))
-    return {
-        join_keys(keys): value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-        for keys, value in options
-    }
 
 
 def _cell(text: str) -> object:

@@ -10,7 +10,7 @@ from tokenmill.ui.catalog import RunCatalog
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
 from tokenmill.ui.trainings import has_curves
-from tokenmill.ui.views import curves, items, jobs, log, nodes, report, run_list, scores
+from tokenmill.ui.views import curves, differences, items, jobs, log, nodes, report, run_list, scores
 
 __all__: list[str] = []
 
@@ -18,13 +18,14 @@ _OF_ONE_RUN: dict[str, Callable[[OpenRun, Query], list[Html]]] = {
     "results": report.render_results,
     "items": items.render,
     "data": report.render_data,
+    "options": differences.render_options,
     "jobs": jobs.render,
     "nodes": nodes.render,
     "logs": log.render,
     "scheduler": report.render_scheduler,
 }
 _OF_ANY_RUNS = {"curves": curves.render, "scores": scores.render}
-_TABS = ("curves", "results", "scores", "data", "jobs", "nodes", "logs", "scheduler")
+_TABS = ("curves", "results", "scores", "data", "options", "jobs", "nodes", "logs", "scheduler")
 
 
 def render_view(catalog: RunCatalog, query: Query) -> dict[str, Any]:

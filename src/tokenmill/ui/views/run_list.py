@@ -1,6 +1,7 @@
 """The list of all runs, sorted and searched."""
 
-from collections.abc import Callable, Mapping
+import statistics
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tokenmill.html import units
@@ -10,11 +11,17 @@ from tokenmill.operations.runs.listing import RunSummary
 from tokenmill.ui.catalog import RunCatalog
 from tokenmill.ui.pagination import paginate
 from tokenmill.ui.query import Query
+from tokenmill.ui.run_facts import RunFacts, find_differences
 
 __all__: list[str] = []
 
 _PAGE_SIZE = 200
 _MAX_MESSAGE = 140
+_MAX_SCORES = 3
+_MAX_OPTIONS = 4
+_MAX_KEY = 24
+_MAX_VALUE = 28
+_OPTIONS = "options that differ"
 _COLUMNS: dict[str, Callable[[RunSummary], Any]] = {
     "run": lambda run: run.url.casefold(),
     "state": lambda run: run.state,
@@ -25,6 +32,13 @@ _COLUMNS: dict[str, Callable[[RunSummary], Any]] = {
     "started": lambda run: run.created,
 }
 """A column -> the value by which it sorts; None comes last in either direction."""
+_FACT_COLUMNS: dict[str, Callable[[RunFacts], Any]] = {
+    "held-out loss": lambda facts: facts.heldout_loss,
+    "scores": lambda facts: statistics.fmean(facts.scores.values()) if facts.scores else None,
+    "base model": lambda facts: facts.base_model.casefold() or None,
+    "parameters": lambda facts: facts.num_parameters,
+}
+"""The same for the columns that are shown only if a run of the page has them."""
 
 
 def render(catalog: RunCatalog, query: Query) -> list[Html]:
@@ -36,10 +50,10 @@ def render(catalog: RunCatalog, query: Query) -> list[Html]:
         for name, run in summaries.items()
         if all(word in f"{name} {run.recipe} {run.state}".casefold() for word in words)
     }
-    order = query.choice("sort", dict.fromkeys(["-started", *_COLUMNS, *(f"-{name}" for name in _COLUMNS)]))
-    names, pages = paginate(_sort(found, order), query, _PAGE_SIZE)
-    columns = ["", *(_heading(name, order, query) for name in _COLUMNS)]
-    listed = table(columns, (_row(name, found[name]) for name in names), "runs")
+    sortable = [*_COLUMNS, *_FACT_COLUMNS]
+    order = query.choice("sort", dict.fromkeys(["-started", *sortable, *(f"-{name}" for name in sortable)]))
+    names, pages = paginate(_sort(catalog, found, order), query, _PAGE_SIZE)
+    listed = _table(catalog, {name: found[name] for name in names}, order, query)
     if not found:
         listed = note("No run matches." if summaries else "There is no run yet; a new one will appear here.")
     hint = "Search by name, recipe or state"
@@ -68,8 +82,29 @@ def cost(run: RunSummary) -> str:
     return f"{units.price(run.cost)} for {hours}" if run.cost else hours
 
 
-def _sort(runs: Mapping[str, RunSummary], order: str) -> list[str]:
-    values = {name: _COLUMNS[order.removeprefix("-")](run) for name, run in runs.items()}
+def _table(catalog: RunCatalog, runs: Mapping[str, RunSummary], order: str, query: Query) -> Html:
+    facts = {name: catalog.facts(run) for name, run in runs.items()}
+    differences = {
+        recipe: find_differences([facts[name] for name, run in runs.items() if run.recipe == recipe])
+        for recipe in {run.recipe for run in runs.values()}
+    }
+    cells = {
+        name: _cells(name, run, facts[name]) | _fact_cells(name, facts[name], differences[run.recipe])
+        for name, run in runs.items()
+    }
+    further = [column for column in (*_FACT_COLUMNS, _OPTIONS) if any(row[column] for row in cells.values())]
+    *first, usage, started = _COLUMNS
+    columns = [*first, *further, usage, started]
+    heads = ["", *(column if column == _OPTIONS else _heading(column, order, query) for column in columns)]
+    return table(heads, ([row[""], *(row[column] for column in columns)] for row in cells.values()), "runs")
+
+
+def _sort(catalog: RunCatalog, runs: Mapping[str, RunSummary], order: str) -> list[str]:
+    column = order.removeprefix("-")
+    if column in _COLUMNS:
+        values = {name: _COLUMNS[column](run) for name, run in runs.items()}
+    else:
+        values = {name: _FACT_COLUMNS[column](catalog.facts(run)) for name, run in runs.items()}
     known = [name for name, value in values.items() if value is not None]
     known.sort(key=lambda name: values[name], reverse=order.startswith("-"))
     return known + [name for name, value in values.items() if value is None]
@@ -80,16 +115,49 @@ def _heading(column: str, order: str, query: Query) -> Html:
     return link(column + arrow, query.address(sort=f"-{column}" if order == column else column, page=""))
 
 
-def _row(name: str, run: RunSummary) -> list[object]:
-    message = (run.problem or run.message).partition("\n")[0][:_MAX_MESSAGE]
+def _cells(name: str, run: RunSummary, facts: RunFacts) -> dict[str, object]:
+    message = (run.problem or run.message or facts.problem).partition("\n")[0][:_MAX_MESSAGE]
     progress = meter(run.progress, 1.0, "c0", f"{run.jobs_complete} of {run.num_jobs} jobs")
-    return [
-        tag("input", type="checkbox", name="pick", value=name, aria_label=f"compare {name}"),
-        join(link(tag("b", name), Query().address(run=name)), note(run.recipe)),
-        pill(run.state),
-        join(progress, note(message) if message else ""),
-        time_left(run),
-        tag("span.loss", run.loss_label) if run.loss_label and run.reward is None else run.loss_label,
-        cost(run),
-        units.moment(run.created),
+    return {
+        "": tag("input", type="checkbox", name="pick", value=name, aria_label=f"compare {name}"),
+        "run": join(link(tag("b", name), Query().address(run=name)), note(run.recipe)),
+        "state": pill(run.state),
+        "progress": join(progress, note(message) if message else ""),
+        "ETA": time_left(run),
+        "loss": tag("span.loss", run.loss_label) if run.loss_label and run.reward is None else run.loss_label,
+        "cost": cost(run),
+        "started": units.moment(run.created),
+    }
+
+
+def _fact_cells(name: str, facts: RunFacts, differing: Sequence[tuple[str, str]]) -> dict[str, object]:
+    scores = [tag("div", f"{benchmark} {value:.3f}") for benchmark, value in facts.scores.items()]
+    scored_by = note(facts.scored_by) if facts.scored_by else ""
+    options = [
+        _format_option(group, key, facts.options[group][key])
+        for group, key in differing
+        if key in facts.options.get(group, ())
     ]
+    size = facts.num_parameters
+    return {
+        "held-out loss": ""
+        if facts.heldout_loss is None
+        else tag("span.heldout", f"{facts.heldout_loss:.4g}"),
+        "scores": join(_list_first(scores, _MAX_SCORES, name, "scores"), scored_by),
+        "base model": tag("div.model", facts.base_model) if facts.base_model else "",
+        "parameters": tag("span.parameters", units.si(size)) if size else "",
+        _OPTIONS: _list_first(options, _MAX_OPTIONS, name, "options"),
+    }
+
+
+def _format_option(group: str, key: str, value: str) -> Html:
+    """Return an option's key and value, or the ends of long ones; the tooltip has both in full."""
+    short = value if len(value) <= _MAX_VALUE else f"…{value[-_MAX_VALUE:]}"
+    label = key if len(key) <= _MAX_KEY else key.rpartition(".")[2]
+    return tag("div", tag("code", label), f" {short}", title=f"{group}.{key}={value}")
+
+
+def _list_first(lines: Sequence[Html], limit: int, run: str, view: str) -> Html:
+    """Return the first lines, and a link to the view that has all."""
+    more = link(f"{len(lines) - limit:,} more", Query().address(run=run, view=view))
+    return join(*lines[:limit], more if lines[limit:] else "")
