@@ -37,7 +37,7 @@ from tokenmill.html import units
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.summary import summarize_plan
 from tokenmill.operations.planning.summary_text import print_summary
-from tokenmill.operations.tables import print_plan
+from tokenmill.operations.tables import print_one_script, print_plan
 from tokenmill.recipes.upgrades import load_for_run
 
 __all__ = ["RunPlan", "show_plan"]
@@ -65,6 +65,8 @@ class PlanView:
 
     has_details: bool = True
     """Whether tables and scripts follow the summary. If not, warnings appear only in the summary."""
+    has_one_script: bool = False
+    """Whether one batch script comes before a summary without details, which so stays on the screen."""
     warnings: list[str] = field(default_factory=list)
 
     def warn(self, text: str) -> None:
@@ -159,12 +161,12 @@ def show_plan(
     jobs = [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
     value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": jobs}
     value |= {"typical_core_hours": _typical_hours(previews), "outlooks": plain_estimates(predicted)}
-    value |= {"budget": asdict(recipe.budget)} if recipe.budget else {}
-    value |= {"sweep": asdict(recipe.sweep)} if recipe.sweep else {}
-    value["summary"] = asdict(summary)
+    value |= _plain_budget_and_sweep(recipe) | {"summary": asdict(summary)}
     quiet = "\n".join(f"{preview.name} {preview.state}" for preview in previews)
 
     def show() -> None:
+        if view.has_one_script:
+            print_one_script(previews, summary.longest_job)
         print_summary(summary, recipe, has_details=view.has_details)
         if view.has_details:
             totals = _describe_totals(hours, cost, value["typical_core_hours"], site.core_hour_cost)
@@ -180,6 +182,11 @@ def show_plan(
     return RunPlan(
         jobs=by_name, estimates=value["outlooks"], core_hours=hours, cost=cost, summary=value["summary"]
     )
+
+
+def _plain_budget_and_sweep(recipe: Recipe) -> dict[str, Any]:
+    budget = {"budget": asdict(recipe.budget)} if recipe.budget else {}
+    return budget | ({"sweep": asdict(recipe.sweep)} if recipe.sweep else {})
 
 
 def _print_sweep_and_budget(recipe: Recipe) -> None:

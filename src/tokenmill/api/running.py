@@ -60,6 +60,7 @@ class RunKeywords(DriverKeywords, PlanKeywords, total=False):
 
     release: bool
     keep_old_inputs: bool
+    details: bool
 
 
 def run(

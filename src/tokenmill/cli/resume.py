@@ -16,6 +16,7 @@ from tokenmill.api.driving import (
     start_run,
 )
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
+from tokenmill.api.options import DetailsOption
 from tokenmill.api.placement import PlacementOptions, load_placement, use_frozen_code
 from tokenmill.api.saved_command import load_changed, read_command
 from tokenmill.cli.command import (
@@ -52,6 +53,7 @@ class ResumeOptions(PlacementOptions):
     overrides: SetOption = None
     keep_old_inputs: KeepOption = False
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and stop.")] = False
+    details: DetailsOption = False
 
 
 @command
@@ -72,6 +74,7 @@ def resume(
     overrides = parse_overrides(given.pop("overrides", None))
     dry_run = given.pop("dry_run", False)
     keeps_old = given.pop("keep_old_inputs", False)
+    details = given.pop("details", False)
     if overrides:
         read_command(run_dir)  # without one, the run's frozen code may not know the option
     chosen = load_placement(run_dir, PlacementOptions(**given))
@@ -91,7 +94,9 @@ def resume(
                 keeps_code=not update_code,
                 retry_failed=True,
             )
-        manner = RunMode(dry_run=dry_run, detach=detach, controller=controller, keep_old_inputs=keeps_old)
+        manner = RunMode(
+            dry_run=dry_run, detach=detach, controller=controller, keep_old_inputs=keeps_old, details=details
+        )
         start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
 
 
