@@ -17,6 +17,7 @@ from tokenmill.inference.gpu.first_step import compare_with_plain
 from tokenmill.kernels.checking.verdicts import forcing_checks, read_verdicts
 
 OPTIONS = {"batch_size": 4, "num_steps": 2, "learning_rate": 0.01, "heldout_examples": 2}
+OPTIONS |= {"heldout_points": 0, "num_shown_answers": 0}
 
 
 def stored(folder):
@@ -72,5 +73,6 @@ def test_every_layout_passes_and_keeps_its_gradients(method, layout, small, tmp_
     )
     np.testing.assert_equal(checked, other)
     assert {name: each.outcome for name, each in stored(tmp_path / "a").items()} == {
-        "learning-tokens": "passed"
+        "scoring-tokens": "passed",  # the measurement before the first step
+        "learning-tokens": "passed",
     }

@@ -79,6 +79,7 @@ MODELS = {
 # Adam does not blow up the rounding of the first.
 COMMON = {"dtype": "float64", "num_steps": 2, "batch_size": 6, "heldout_examples": 1, "learning_rate": 0.01}
 COMMON["optimizer"] = {"eps": 0.1}
+COMMON |= {"heldout_points": 0, "num_shown_answers": 0, "check_general_ability": False}  # see test_verdict
 MAX_ERROR = 5e-11  # rounding in float64 is a hundred times larger in Gemma 4 than in the other models
 LAYOUTS = [{}, {"tp": 2}, {"pp": 2}, {"cp": 2}, {"tp": 2, "sequence_parallel": True, "recompute": "full"}]
 

@@ -42,9 +42,8 @@ MERGE = "tokenmill.alignment.adapters.run_merge"
 
 def trained(method, small, folder, **config):
     module, kind, own = METHODS[method]
-    return run_job(
-        module, own | {"batch_size": 8, "num_steps": 3, "learning_rate": 0.01} | config, folder, **small[kind]
-    )
+    short = {"batch_size": 8, "num_steps": 3, "learning_rate": 0.01, "heldout_points": 0}
+    return run_job(module, own | short | config, folder, **small[kind])
 
 
 def weights(outputs):
@@ -305,9 +304,9 @@ def test_trackers_get_metrics_and_samples(small, tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "wandb", wandb)
     monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", board)
     trained("ppo", small, tmp_path, trackers=["wandb", "tensorboard"])
-    assert {"reward", "kl", "entropy", "length", "clipped"} <= wandb.init().log.call_args_list[0].args[
-        0
-    ].keys()
+    before, first, *_ = (call.args[0] for call in wandb.init().log.call_args_list)
+    assert "heldout_reward" in before
+    assert {"reward", "kl", "entropy", "length", "clipped"} <= first.keys()
     assert wandb.Table.call_args.kwargs["columns"] == ["prompt", "answer", "reward"]
     assert board.SummaryWriter().add_text.call_args.args[1].startswith("    prompt: say")
 

@@ -134,7 +134,17 @@ class TuningConfig(ModelOptions):
     heldout_examples: int = 256
     """Maximum held-out examples that are measured."""
     heldout_every_steps: int = 100
-    """Steps between two measurements; the last step is always measured."""
+    """Most steps between two measurements; step 0 and the last step are always measured."""
+    heldout_points: int = added(10)
+    """A short training is measured more often, about so many times; 0: only by ``heldout_every_steps``."""
+    keep_best: bool = added(False)
+    """The result has the weights of the best held-out measurement, not those of the last step."""
+    early_stopping_patience: int = added(0)
+    """Stop after so many measurements in a row that are no better than the best one; 0: never."""
+    num_shown_answers: int = added(3)
+    """Held-out questions that the verdict shows with the expected, the old and the new answer."""
+    check_general_ability: bool = added(True)
+    """Measure the loss on a few built-in texts before and after the training."""
     checkpoint_every_steps: int = 50
     """Steps between two checkpoints from which the job resumes."""
     checkpoint_every_seconds: float = added(900.0)
@@ -155,6 +165,7 @@ class TuningConfig(ModelOptions):
         check_range(self, "batch_size", "num_epochs", "learning_rate", above=0, finite=True)
         check_range(self, "heldout_every_steps", "checkpoint_every_steps", above=0, finite=True)
         check_range(self, "num_steps", "heldout_examples", at_least=0, finite=True)
+        check_range(self, "heldout_points", "early_stopping_patience", "num_shown_answers", at_least=0)
         check_range(self, "checkpoint_every_seconds", "straggler_seconds", at_least=0, finite=True)
         check_range(self, "slow_step_factor", "slow_step_seconds", at_least=0)
         check_range(self, "warmup_share", at_least=0, at_most=1)
@@ -174,6 +185,17 @@ class TuningConfig(ModelOptions):
     def steps_for(self, num_examples: int) -> int:
         """Number of steps."""
         return self.num_steps or math.ceil(self.num_epochs * num_examples / self.batch_size)
+
+    def is_measured(self, step: int, num_steps: int) -> bool:
+        """Whether the held-out examples are measured after a step.
+
+        >>> [step for step in range(1, 26) if TuningConfig().is_measured(step, 25)]
+        [3, 6, 9, 12, 15, 18, 21, 24, 25]
+        """
+        interval = self.heldout_every_steps
+        if self.heldout_points:
+            interval = min(interval, math.ceil(num_steps / self.heldout_points))
+        return step == num_steps or step % interval == 0
 
     @property
     def max_batch_size(self) -> int:

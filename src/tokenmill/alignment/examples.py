@@ -123,10 +123,26 @@ def read_file(url: str) -> tuple[dict[str, Any], list[bytes]]:
         return _header(file.readline(), url), list(file)
 
 
-def open_output(task: Task, split: str, kind: Kind, tokenizer_sha256: str, max_tokens: int = 0) -> TaskOutput:
-    """Begin a shard's file of examples; ``max_tokens`` limits a prompt with an answer, if it is not 0."""
+def open_output(
+    task: Task,
+    split: str,
+    kind: Kind,
+    tokenizer_sha256: str,
+    max_tokens: int = 0,
+    origin: Mapping[str, Any] | None = None,
+) -> TaskOutput:
+    """Begin a shard's file of examples.
+
+    ``max_tokens`` limits a prompt with an answer, if it is not 0. ``origin`` is as ``Examples.origin``.
+    """
     file = task.output(f"examples/{split}-{task.shard_name}.jsonl")
-    header = {"format_version": FORMAT_VERSION, "kind": kind, "tokenizer_sha256": tokenizer_sha256}
+    header: dict[str, Any] = {
+        "format_version": FORMAT_VERSION,
+        "kind": kind,
+        "tokenizer_sha256": tokenizer_sha256,
+    }
+    if origin:
+        header["origin"] = origin
     file.write(storage.dump_json(header | ({"max_tokens": max_tokens} if max_tokens else {})))
     return file
 
@@ -171,6 +187,8 @@ class Examples:
     Attributes:
         kind: of the examples.
         max_tokens: limit of a prompt with an answer; 0 if a file does not record it.
+        origin: of the held-out split, whose files are written last: ``files``, the names of those with the
+            rows, and ``system_prompt``, which all training rows state, or empty. Earlier releases wrote none.
     """
 
     def __init__(
@@ -178,15 +196,17 @@ class Examples:
     ) -> None:
         self.kind = kinds[0]
         self._urls = [piece.url for piece in pieces if piece.name.rpartition("/")[2].startswith(split)]
-        self._offsets, limits = [], []
+        self._offsets, limits, origins = [], [], []
         for url in self._urls:
             with storage.open_input(url) as file:
                 header = file.readline()
                 found = _header(header, url)
                 self.kind = _checked_kind(found, url, kinds, tokenizer_sha256)
                 limits.append(found.get("max_tokens", 0))
+                origins.append(found.get("origin", {}))
                 self._offsets.append(array("q", itertools.accumulate(map(len, file), initial=len(header))))
         self.max_tokens: int = max(limits, default=0) if all(limits) else 0
+        self.origin = _merge_origins(origins)
         self._starts = [0, *itertools.accumulate(len(offsets) - 1 for offsets in self._offsets)]
         if split == "train" and not len(self):
             raise InputError(
@@ -221,6 +241,16 @@ class Examples:
         """Examples of a step, which counts from 1; every epoch has an order of its own."""
         places = (divmod(number, len(self)) for number in range((step - 1) * size, step * size))
         return self.read(int(_order(len(self), seed, epoch)[place]) for epoch, place in places)
+
+
+def _merge_origins(origins: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    if not origins or not all(origins):
+        return {}
+    prompts = {each["system_prompt"] for each in origins} - {None}  # None: a shard without training rows
+    return {
+        "files": sorted({name for each in origins for name in each["files"]}),
+        "system_prompt": prompts.pop() if len(prompts) == 1 else "",
+    }
 
 
 @functools.lru_cache(maxsize=2)

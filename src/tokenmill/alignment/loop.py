@@ -16,13 +16,18 @@ from tokenmill import checkpoint, storage
 from tokenmill.alignment import adapters
 from tokenmill.alignment.configs import MIN_STEPS, OfflineConfig, TuningConfig
 from tokenmill.alignment.examples import Example, Kind
-from tokenmill.alignment.model import ExampleModel, Loss
+from tokenmill.alignment.model import ExampleModel, Loss, MeanLikelihood
 from tokenmill.alignment.monitor import Monitor
 from tokenmill.alignment.result import TunedWeights, local_parameters
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.updater import Updater
+from tokenmill.alignment.verdict import probes
+from tokenmill.alignment.verdict.assessor import Assessed, Assessor, Subject
+from tokenmill.alignment.verdict.scores import Scores, finite_values, number_questions
+from tokenmill.alignment.verdict.summary import TUNING_KEY, describe_tuning, report_verdict
+from tokenmill.alignment.verdict.wording import Probes
 from tokenmill.alignment.weights import Role, adopt_checkpoint, merged_weights, owned, write_weights
-from tokenmill.errors import DivergenceError
+from tokenmill.errors import ConfigError, DivergenceError
 from tokenmill.executors.gangs.ending import record_error
 from tokenmill.executors.gangs.logged_steps import write_diverged_steps
 from tokenmill.executors.graph import DIAGNOSTIC_OPTIONS
@@ -74,11 +79,19 @@ class Offline:
         kind: of the examples.
         role: of the model.
         objective: the loss of a batch.
+        name: of the method, for the model card.
     """
 
     def __init__(
-        self, config: TuningConfig, session: Session, kind: Kind, role: Role, objective: Objective
+        self,
+        config: TuningConfig,
+        session: Session,
+        kind: Kind,
+        role: Role,
+        objective: Objective,
+        name: str = "fine-tuning",
     ) -> None:
+        self._session = session
         self._task, self._objective = session.task, objective
         self._train, self._heldout = session.examples("train", kind), session.examples("heldout", kind)
         self._model = session.model(replace(role, learns=True, lora=config.lora))
@@ -91,6 +104,8 @@ class Offline:
         overlap = takes_gpu_paths(self._model.device)
         self.updaters = [Updater(self._model, self._config, self.num_steps, overlap=overlap)]
         self.state: dict[str, Any] = {}
+        self.scores: Scores | None = None
+        self.subject = Subject(method=name, config=self._config, train=self._train, heldout=self._heldout)
         if self._config != config and self._task.rank == 0:
             self._report_choice()
 
@@ -116,8 +131,40 @@ class Offline:
         if not (batch := self._heldout.spread(self._config.heldout_examples)):
             return {}
         with evaluation_mode(self._model.chunks):
-            metrics = self._model.run(*self._objective(self._model, batch), learn=False)
+            read, loss = self._objective(self._model, batch)
+        metrics, shares = probes.run_by_row(self._model, read, loss)
+        is_by_token = isinstance(loss, MeanLikelihood)
+        weights = [float(each.answers[0].num_scored) if is_by_token else 1.0 for each in batch]
+        total = sum(weights)
+        values = {
+            name: finite_values([share * total / weight for share, weight in zip(own, weights, strict=True)])
+            for name, own in shares.items()
+        }
+        metric = "accuracy" if "accuracy" in values else "loss"
+        self.scores = Scores(values=values, metric=metric, weights=weights, questions=number_questions(batch))
         return metrics | {"examples": len(batch)}
+
+    def probe(self) -> Probes:
+        """As ``Assessed.probe``."""
+        if self._model.role.head != "tokens":
+            return Probes()
+        batch = self._heldout.spread(self._config.heldout_examples)
+        found = Probes()
+        if self._heldout.kind == "conversations" and (swapped := probes.swap_questions(batch)):
+            scores = probes.score_likelihood(self._model, swapped)
+            found = Probes(swapped=replace(scores, questions=number_questions(batch)))
+        questions = probes.choose_questions(batch, self._config.num_shown_answers)
+        if not questions:
+            return found
+        if obstacle := probes.find_sampling_obstacle(self._session, self._model, len(questions)):
+            return replace(found, remark=f"No answers are shown, since {obstacle}.")
+        try:
+            answers = probes.answer_questions(self._model, questions, self._session.tokenizer)
+        except ConfigError as error:  # a custom model may learn, and yet not generate
+            return replace(
+                found, remark=f"No answers are shown, since the model cannot sample: {error.what}."
+            )
+        return replace(found, answers=answers)
 
 
 def measure_work(batch: Sequence[Example]) -> int:
@@ -145,14 +192,12 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
     monitor = Monitor(config, session, method.num_steps, saver.progress.metrics, saver.watch.status)
     try:
         with collecting_together(model.device) as collect_garbage:
-            _run_steps(config, session, method, saver, monitor, collect_garbage)
-        # Merged weights may be a thousand times the size of a checkpoint of adapters.
-        with (
-            task.doing("result", "the result"),
-            saver.watch.status.timing("checkpoints"),
-            method.updaters[0].evaluating(),
-        ):
-            _hand_over(session, method.updaters[0], method.num_steps)
+            last_step = _run_steps(config, session, method, saver, monitor, collect_garbage)
+        with method.updaters[0].evaluating():
+            step, tuning = _conclude(session, method, saver, last_step)
+            # Merged weights may be a thousand times the size of a checkpoint of adapters.
+            with task.doing("result", "the result"), saver.watch.status.timing("checkpoints"):
+                _hand_over(session, method.updaters[0], step, tuning)
         saver.watch.status.write()
         monitor.hand_over()
         saver.progress.release()
@@ -168,8 +213,11 @@ def _run_steps(
     saver: "_Saver",
     monitor: Monitor,
     collect_garbage: Callable[[int], None],
-) -> None:
+) -> int:
+    """Return the last step, which is an earlier one if the training stops early."""
     try:
+        if saver.saved_step == 0:  # a later checkpoint holds this measurement
+            monitor.add_start(_evaluate(session, method, 0, saver))
         for step in range(saver.saved_step + 1, method.num_steps + 1):
             try:
                 monitor.add(step, _step(config, session, method, step, saver))
@@ -177,6 +225,8 @@ def _run_steps(
                 saver.save(step - 1)
                 raise
             collect_garbage(step)
+            if saver.assessor and saver.assessor.should_stop:
+                return step
             if step % config.checkpoint_every_steps == 0 and step < method.num_steps:
                 saver.save(step)
     except DivergenceError:
@@ -184,6 +234,33 @@ def _run_steps(
         raise
     finally:
         saver.watch.status.write()
+    return method.num_steps
+
+
+def _evaluate(session: Session, method: Method, step: int, saver: "_Saver") -> dict[str, float]:
+    with (
+        session.task.doing("evaluation", f"the evaluation after step {step}"),
+        saver.watch.status.timing("evaluation"),
+        method.updaters[0].evaluating() if step else contextlib.nullcontext(),
+    ):
+        metrics = {f"heldout_{name}": value for name, value in method.evaluate().items()}
+        if saver.assessor:
+            saver.assessor.add(step)
+    return metrics
+
+
+def _conclude(
+    session: Session, method: Method, saver: "_Saver", last_step: int
+) -> tuple[int, dict[str, Any] | None]:
+    """Report the verdict; return the step whose weights the model then has, and the tuning's description."""
+    if saver.assessor is None or not isinstance(method, Assessed):
+        return last_step, None
+    with session.task.doing("verdict", "the verdict"), saver.watch.status.timing("evaluation"):
+        evidence = saver.assessor.conclude(last_step, saver.progress.metrics)
+    if session.task.rank == 0 and method.subject.config.heldout_examples:
+        report_verdict(session.task, evidence)
+    source = method.updaters[0].model.source.state
+    return evidence.result_step, describe_tuning(method.subject, evidence, source)
 
 
 def _warn_of_few_steps(task: Task, num_steps: int) -> None:
@@ -214,13 +291,8 @@ def _step(
     record = method.step(step) | {"seconds": time.monotonic() - started}
     num_tokens = model.num_learnt_tokens - tokens_before
     watch.end_step(step, loss=record.get("loss"), num_tokens=num_tokens, seconds=record["seconds"])
-    if step == method.num_steps or step % config.heldout_every_steps == 0:
-        with (
-            session.task.doing("evaluation", f"the evaluation after step {step}"),
-            watch.status.timing("evaluation"),
-            method.updaters[0].evaluating(),
-        ):
-            record |= {f"heldout_{name}": value for name, value in method.evaluate().items()}
+    if config.is_measured(step, method.num_steps):
+        record |= _evaluate(session, method, step, saver)
     return record
 
 
@@ -229,6 +301,7 @@ class _Saver:
 
     Attributes:
         saved_step: step of the newest checkpoint; 0 if there is none.
+        assessor: the held-out measurements, which checkpoints hold too; None if the method has no verdict.
     """
 
     def __init__(self, config: TuningConfig, session: Session, method: Method) -> None:
@@ -246,6 +319,9 @@ class _Saver:
         self.progress = Checkpointer(
             task.progress_url, identity, session.world.everyone, task.log, policy, task
         )
+        self.assessor = None
+        if isinstance(method, Assessed):
+            self.assessor = Assessor(session, method, method.updaters[0], method.num_steps)
         self.saved_step = self._restore()
         method.updaters[0].start(task)
         self.watch = Watch(
@@ -259,6 +335,8 @@ class _Saver:
         self._method.state = counters["method"]
         for updater, own in zip(self._method.updaters, counters["updaters"], strict=True):
             updater.restore(own)
+        if self.assessor and "verdict" in counters:
+            self.assessor.restore(counters["verdict"])
         return state.step
 
     def save(self, step: int) -> None:
@@ -267,6 +345,8 @@ class _Saver:
             method = self._method
             self.saved_step = step
             counters = {"method": method.state, "updaters": [each.counters() for each in method.updaters]}
+            if self.assessor:
+                counters["verdict"] = self.assessor.begin_save()
             with (
                 self._task.doing("saving", f"the save after step {step}"),
                 self.watch.saving(step),
@@ -286,17 +366,20 @@ def write_model(
     *,
     is_result: bool = False,
     tuned: TunedWeights | None = None,
+    tuning: dict[str, Any] | None = None,
 ) -> None:
     """Write the weights, adapters merged, as a checkpoint that any job reads.
 
     A result has its adapters merged in at least float32, and records how far the training moved the weights.
-    It has the master weights if ``tuned`` is given.
+    It has the master weights if ``tuned`` is given. ``tuning`` describes the training, for model cards.
     """
     options: dict[str, Any] = {"dtype": session.options.dtype}
     if model.state.context_len:
         options["seq_len"] = model.state.context_len
     extra: dict[str, Any] = {"config": options, "tokenizer_sha256": session.tokenizer.sha256}
     extra |= layer_code(model.state.model)
+    if tuning:
+        extra[TUNING_KEY] = tuning
     if is_result and tuned is None:
         tuned = TunedWeights(model, local_parameters(model))
     if tuned is None:
@@ -308,13 +391,13 @@ def write_model(
     write_weights(weights, folder, replace(model.state, step=step, extra=extra), model.layout.everyone)
 
 
-def _hand_over(session: Session, updater: Updater, step: int) -> None:
+def _hand_over(session: Session, updater: Updater, step: int, tuning: dict[str, Any] | None) -> None:
     task, model = session.task, updater.model
     lora, is_policy = model.role.lora, model.role.head == "tokens"
     tuned = TunedWeights(model, updater.held())
     if lora is None or lora.merge or not is_policy:
         folder = storage.join(task.progress_url, "result")
-        write_model(session, model, folder, step, is_result=True, tuned=tuned)
+        write_model(session, model, folder, step, is_result=True, tuned=tuned, tuning=tuning)
         if task.rank == 0:
             adopt_checkpoint(task, folder, "checkpoint" if is_policy else "reward_model")
     if lora is not None and is_policy:

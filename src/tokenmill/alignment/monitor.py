@@ -15,6 +15,8 @@ from tokenmill.values import plain
 
 __all__: list[str] = []
 
+BEFORE_KEY = "before"
+"""The record of step 1 has the measurement of step 0 under this key, since every record is an update."""
 _WARNINGS = {
     "skipped": "an update was skipped: loss or gradient is not finite",
     "unscored_prompts": "prompts were left out because an answer has no reward",
@@ -55,10 +57,23 @@ class Monitor:
         self._device, self._num_steps, self._records = session.world.device, num_steps, records
         last_step = records[-1]["step"] if records else 0
         self._tracked = track_job(task, plain(config), config.trackers, step=last_step)
+        self._before: dict[str, float | None] = {}
+        if records and BEFORE_KEY in records[0]:
+            self._tracked.log(records[0][BEFORE_KEY], step=0)
         self._tracked.log_records(records)
         self._time_left = TimeLeft()
         self._status = status
         self._report = status.report if status else task.tell
+
+    def add_start(self, metrics: Mapping[str, float]) -> None:
+        """Record the held-out metrics of the model before its first step."""
+        if self._task.rank or not metrics:
+            return
+        self._before = {name: finite(value) for name, value in metrics.items()}
+        if self._status:
+            self._status.add_point(0, metrics)
+        self._tracked.log(self._before, step=0)
+        self._task.log.info("before the training: %s", ", ".join(f"{n} {v:.4g}" for n, v in metrics.items()))
 
     def add(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Record a step: numbers, and perhaps ``samples``."""
@@ -73,6 +88,8 @@ class Monitor:
             self._status.add_point(step, {"tokens_per_second": self._status.tokens_per_second, **numbers})
         self._tracked.log(self._records[-1], step=step)
         self._tracked.flush()
+        if step == 1 and self._before:
+            self._records[-1] = {**self._records[-1], BEFORE_KEY: self._before}
         names = [*METHOD_LABELS, *(f"heldout_{name}" for name in METHOD_LABELS)]
         words = [
             f"step {step} of {self._num_steps}",
@@ -95,16 +112,15 @@ class Monitor:
             return
         with task.output("metrics/metrics.jsonl") as file:
             file.writelines(map(storage.dump_json, records))
-        task.counters.add("train_steps", self._num_steps)
+        last_step = records[-1]["step"] if records else self._num_steps
+        task.counters.add("train_steps", last_step)
         self._add_summary()
         counts = {what: sum(bool(each.get(name)) for each in records) for name, what in _WARNINGS.items()}
         if notes := [
             f"In {count} of {len(records)} steps {what}." for what, count in counts.items() if count
         ]:
             task.report.note(f"Warnings of {task.job.name}", *notes)
-        for record in [
-            each for each in records if each["step"] in (1, self._num_steps) and "samples" in each
-        ]:
+        for record in [each for each in records if each["step"] in (1, last_step) and "samples" in each]:
             items = [
                 {"title": each["prompt"], "text": each["answer"], "note": f"reward {each['reward']:.3g}"}
                 for each in record["samples"]

@@ -120,18 +120,19 @@ def run(config: PrepareConfig, task: Task) -> None:
         InputError: more rows are malformed than the job tolerates.
     """
     tokenizer, shown = _tokenizer(config, task), list[Example]()
-    examples = _examples(config, task, tokenizer)
+    origin: dict[str, Any] = {"files": [], "system_prompt": None}
+    examples = _examples(config, task, tokenizer, origin)
     if config.kind == "labelled":
         examples = _with_mismatched(list(examples), config.max_tokens)
-    with (
-        open_output(task, "train", config.kind, tokenizer.sha256, config.max_tokens) as train,
-        open_output(task, "heldout", config.kind, tokenizer.sha256, config.max_tokens) as heldout,
-    ):
+    heldout_lines: list[bytes] = []  # they wait for their header, which needs all rows
+    with open_output(task, "train", config.kind, tokenizer.sha256, config.max_tokens) as train:
         for is_heldout, example in examples:
-            (heldout if is_heldout else train).write(example.line())
+            (heldout_lines.append if is_heldout else train.write)(example.line())
             task.counters.add("heldout_examples" if is_heldout else "train_examples")
             if not is_heldout and len(shown) < _NUM_SHOWN:
                 shown.append(example)
+        with open_output(task, "heldout", config.kind, tokenizer.sha256, config.max_tokens, origin) as file:
+            file.writelines(heldout_lines)
     if task.shard.index < _NUM_SHOWN:
         _show(task, shown, config.kind, tokenizer)
     if task.shard.index == 0:
@@ -172,19 +173,24 @@ def _tokenizer(config: PrepareConfig, task: Task) -> Tokenizer:
     return tokenizer
 
 
-def _examples(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> Iterator[tuple[bool, Example]]:
-    """Examples of the shard, each with whether it is held out."""
+def _examples(
+    config: PrepareConfig, task: Task, tokenizer: Tokenizer, origin: dict[str, Any]
+) -> Iterator[tuple[bool, Example]]:
+    """Examples of the shard, each with whether it is held out; it fills in ``origin`` on the way."""
+    pieces = task.inputs("rows") if config.all_splits else _training_pieces(task)
+    origin["files"] = sorted({piece.name for piece in pieces if not paths.is_description(piece.name)})
     encoder = RowEncoder(
         tokenizer, as_chat=config.as_chat, max_tokens=config.max_tokens, options=config.chat_template_kwargs
     )
     encode, counts, firsts = getattr(encoder, config.kind), Counter[str](), dict[str, str]()
     room = config.max_total_tokens / task.num_shards or math.inf
-    for place, published in _rows(config, task):
+    for place, published in _rows(config, task, pieces):
         if room <= 0:
             _note_limit(config, task)
             break
         try:
             row = renamed(published, config.columns)
+            encoder.system_prompt = ""
             found = encode(row)
             digest = hashlib.sha256(first_question(row).encode()).digest()
         except RowError as error:
@@ -194,6 +200,9 @@ def _examples(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> Iterat
             continue
         counts["kept"] += 1
         is_heldout = int.from_bytes(digest[:8], "big") < config.heldout_share * 2**64
+        if not is_heldout:
+            is_shared = origin["system_prompt"] in (None, encoder.system_prompt)
+            origin["system_prompt"] = encoder.system_prompt if is_shared else ""
         room -= 0 if is_heldout else sum(example.num_tokens for example in found)
         yield from ((is_heldout, example) for example in found)
     for own in config.columns.values():
@@ -216,14 +225,13 @@ def _note_limit(config: PrepareConfig, task: Task) -> None:
     task.report.note(f"Options of {task.job.name}", note)
 
 
-def _rows(config: PrepareConfig, task: Task) -> Iterator[tuple[str, Row]]:
+def _rows(config: PrepareConfig, task: Task, pieces: tuple[Piece, ...]) -> Iterator[tuple[str, Row]]:
     """Rows of the shard, each with its place in its file."""
     known = (*(name for names in NAMES.values() for name in names), *config.columns.values())
     # all columns become metadata
     reader = replace(config.reader, text_key="", id_key="", url_key="")
     reader = replace(reader, known_columns=reader.known_columns or known)
     account = account_of(task)
-    pieces = task.inputs("rows") if config.all_splits else _training_pieces(task)
     tables = {piece.file_index for piece in pieces if piece.name.endswith((".parquet", ".arrow", ".feather"))}
     for document in read_documents(pieces, reader, account):
         row = {"text": document.text} if document.text else document.metadata

@@ -33,4 +33,4 @@ def objective(_: ExampleModel, batch: Sequence[Example]) -> tuple[Sequence[Examp
 def run(config: OfflineConfig, task: Task) -> None:
     """Entry: fine-tune on conversations, or resume; raises what ``loop.train`` raises."""
     with open_session(config, task) as session:
-        train(config, session, Offline(config, session, "conversations", Role(), objective))
+        train(config, session, Offline(config, session, "conversations", Role(), objective, "SFT"))

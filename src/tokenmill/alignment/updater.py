@@ -92,6 +92,12 @@ class Updater:
         with self._weights.evaluating():
             yield
 
+    def share_weights(self) -> None:
+        """Give all ranks the weights that were loaded into the tensors of ``held``."""
+        for buckets in self.model.buckets:
+            buckets.start_step()  # as in ``evaluating``
+        self._weights.share()
+
     def held(self) -> list[LocalTensor]:
         """Return the learning weights and their moments, for a checkpoint; a value model's have a prefix."""
         self.model.finish_update()

@@ -48,7 +48,7 @@ __all__ = ["Orphan", "gc", "totals"]
 _ENDED = {"error", "forgiven", "late", "stopped"}
 """Outcomes of attempts that will not commit any more."""
 _CHECKPOINTS = "progress/step-"
-_PROGRESS = (_CHECKPOINTS, "progress/scored/", "progress/written/")
+_PROGRESS = (_CHECKPOINTS, "progress/best-", "progress/scored/", "progress/written/")
 """Path prefixes of checkpoints and partial results; the rest of ``progress/`` may be needed to resume."""
 _RUN_RECORDS = ("alerts", "events", "nodes")
 """Folders of a run in which a dead writer may have left a partial file."""

@@ -36,6 +36,10 @@ from tokenmill.operations.tables import (
 
 __all__ = ["print_next", "print_results", "results_of"]
 
+VERDICT_TITLE = "Verdict of "
+CHANGES_TITLE = "Before and after "
+ANSWERS_TITLE = "Held-out answers of "
+"""Title prefixes of the figures with which a tuning ends; the name of its job follows."""
 _SCORES = ("Held-out loss", "Held-out text", "Centered accuracy", "Multiple choice", "Written answers")
 """Title prefixes of an evaluation's tables; a model's name may follow."""
 _SCORECARD = "Scores by benchmark"
@@ -50,6 +54,7 @@ _ALWAYS = (
     HITS_TITLE,
     "Options of ",
     "Held-out loss before",
+    CHANGES_TITLE,
 )
 _ROW_NOTES = ("Not used in the rows", "Notes on the rows")
 _MAX_CELL = 36
@@ -65,10 +70,11 @@ _MAX_TEXT = 400
 def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Figures with results, each with the name of its ``job``: losses, then scores, then generated texts.
 
-    Every table of a job that no other job reads counts as a result.
+    Every table of a job that no other job reads counts as a result. The verdicts of tunings come last.
     """
     losses = [{"job": job["name"], **figure} for job in report["jobs"] for figure in _find_loss(job)]
     texts = []
+    verdicts = []
     tables: list[dict[str, Any]] = []
     for job in report["jobs"]:
         for figure in job["figures"]:
@@ -77,7 +83,9 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
                 continue  # it is printed last, with its count
             if job.get("is_swept") and not figure["title"].startswith("Warnings of "):
                 continue  # its title does not name the member, so it stays in the job's part of the report
-            if figure["title"] == "Generated text":
+            if figure["title"].startswith(VERDICT_TITLE):
+                verdicts.append(result)
+            elif figure["title"] == "Generated text" or figure["title"].startswith(ANSWERS_TITLE):
                 texts.append(result)
             elif figure["title"] == "Rows" and figure["kind"] == "bars":
                 title = f"Rows of {job['name']}"
@@ -91,7 +99,7 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
         kept = (_SCORECARD, "Warnings of benchmarks")
         tables = [one for one in tables if one["title"] in kept or not one["job"].startswith(_SCORECARD_JOBS)]
     tables.sort(key=lambda figure: [not figure["title"].startswith(title) for title in _SCORES])
-    return losses + tables + texts
+    return losses + tables + texts + verdicts
 
 
 def _find_loss(job: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -256,6 +264,9 @@ def _cell(value: Any) -> str:
 
 
 def _print_texts(figure: Mapping[str, Any]) -> None:
+    if figure["title"].startswith(ANSWERS_TITLE):
+        _print_answers(figure)
+        return
     print_heading("Generated text, the prompt in brackets")
     shown = figure["items"][:_NUM_TEXTS]
     for item in shown:
@@ -265,9 +276,22 @@ def _print_texts(figure: Mapping[str, Any]) -> None:
         print("  report.html has all texts at full length")
 
 
-def _wrap(text: str) -> str:
+def _print_answers(figure: Mapping[str, Any]) -> None:
+    """Print each question, and below it a line for each of its answers."""
+    print_heading(figure["title"])
+    for item in figure["items"]:
+        print(_wrap(item["title"]))
+        for line in item["text"].splitlines():
+            print(_wrap(line if len(line) <= _MAX_TEXT else f"{line[:_MAX_TEXT]} …", indent="    "))
+
+
+def _wrap(text: str, indent: str = "  ") -> str:
     """A text in lines that fit the terminal, indented."""
     words = " ".join(text.split())
     return textwrap.fill(
-        words, terminal_width(), initial_indent="  ", subsequent_indent="    ", break_on_hyphens=False
+        words,
+        terminal_width(),
+        initial_indent=indent,
+        subsequent_indent=f"{indent}  ",
+        break_on_hyphens=False,
     )

@@ -293,7 +293,7 @@ class _Stage:
     def _units(self, chunk: Chunk, *, learns: bool) -> UnitBytes:
         return self.layout.units(self._weights_of(chunk), learns=learns)
 
-    def _head(self, layout: TrainingLayout) -> HeadBytes:
+    def _head(self, layout: TrainingLayout, *, may_fuse: bool = True) -> HeadBytes:
         """Return the bytes of the last norm and of ``log_probabilities``, if all tokens are scored."""
         load = layout.load
         sizes = self._sizes
@@ -303,7 +303,7 @@ class _Stage:
                 kept=hidden * (1 + load.exact // load.short), forward=2 * hidden, backward=2 * hidden
             )
         learns = self._learns_all or "head" in self._saved
-        if self._setup.is_gpu and self._setup.work.has_fused_loss and not sizes.logit_soft_cap:
+        if may_fuse and self._setup.is_gpu and self._setup.work.has_fused_loss and not sizes.logit_soft_cap:
             fused = layout.fused_loss_bytes()
             return fused if learns else replace(fused, kept=2 * hidden, backward=hidden)
         rows = min(
@@ -394,7 +394,7 @@ class _Stage:
         """Return the bytes beyond the model states in a pass without gradients."""
         layout = layout_of(self._setup, self._sizes, self._setup.work.num_scored)
         gathered = max(self._units(chunk, learns=False).forward for chunk in self._chunks)
-        head = self._head(layout)
+        head = self._head(layout, may_fuse=False)  # the fused loss has no value for each example
         block = self._forward_bytes(layout)
         last = head.kept + head.forward if self._chunks[-1].has_head else 0
         own = {"output layer": last} if last > block else {"one block": block}

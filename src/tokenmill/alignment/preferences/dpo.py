@@ -40,6 +40,8 @@ from tokenmill.values import changed, check_range
 
 __all__ = ["DpoConfig", "run"]
 
+_METHOD_NAMES = {"ipo": "IPO", "ipo_sum": "IPO", "kto": "KTO", "orpo": "ORPO", "simpo": "SimPO"}
+
 
 @dataclass(frozen=True, kw_only=True)
 class DpoConfig(OfflineConfig):
@@ -169,4 +171,6 @@ def run(config: DpoConfig, task: Task) -> None:
     """Entry: learn from preferences, or resume; raises what ``loop.train`` raises."""
     kind: Kind = "labelled" if config.loss == "kto" else "preferences"
     with open_session(config, task) as session:
-        train(config, session, Offline(config, session, kind, Role(), functools.partial(objective, config)))
+        own = functools.partial(objective, config)
+        name = _METHOD_NAMES.get(str(config.loss), "DPO")
+        train(config, session, Offline(config, session, kind, Role(), own, name))

@@ -97,7 +97,8 @@ def rewrite(
         return b"".join(example.line() for example in change(part, f"{split}-{start}"))
 
     sha256, limit = session.tokenizer.sha256, examples.max_tokens and examples.max_tokens + added_tokens
-    output = contextlib.nullcontext() if task.rank else open_output(task, split, kind, sha256, limit)
+    origin = examples.origin
+    output = contextlib.nullcontext() if task.rank else open_output(task, split, kind, sha256, limit, origin)
     meter = task.progress_meter()
     with output as file:
         for start in range(first, end, PART_EXAMPLES):

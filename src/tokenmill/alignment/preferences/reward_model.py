@@ -78,4 +78,5 @@ def run(config: RewardModelConfig, task: Task) -> None:
     """Entry: train a reward model on preferences, or resume; raises what ``loop.train`` raises."""
     with open_session(config, task) as session:
         own = functools.partial(objective, config, session.tokenizer.special)
-        train(config, session, Offline(config, session, "preferences", Role(head="reward"), own))
+        method = Offline(config, session, "preferences", Role(head="reward"), own, "reward modeling")
+        train(config, session, method)

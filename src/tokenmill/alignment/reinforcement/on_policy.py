@@ -36,6 +36,10 @@ from tokenmill.alignment.reinforcement.rollouts import RolloutQueue
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, can_sample, sample, with_answers
 from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.updater import Updater
+from tokenmill.alignment.verdict.assessor import Subject
+from tokenmill.alignment.verdict.probes import shorten_question
+from tokenmill.alignment.verdict.scores import Scores, finite_values, number_questions
+from tokenmill.alignment.verdict.wording import Probes
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import DivergenceError, TrainingError
 from tokenmill.executors.job import Task
@@ -106,6 +110,14 @@ class OnPolicy:
             )
         self.state: dict[str, Any] = {"mean_return": None, "rewards_differed": False}
         self._distills = config.method == "distill"
+        self.scores: Scores | None = None
+        self.subject = Subject(
+            method="on-policy distillation" if self._distills else config.method.upper(),
+            config=config,
+            train=self._train,
+            heldout=self._heldout,
+            can_measure=can_sample(config.parallel),
+        )
 
     def step(self, step: int) -> dict[str, Any]:
         """Sample, score and learn."""
@@ -146,11 +158,38 @@ class OnPolicy:
         examples = self._answer(prompts, request, "held-out sampling")
         rewards, means = self._reward(examples)
         found = {"reward": float(rewards.nanmean()), "examples": int(rewards.isfinite().sum())}
+        values = {"reward": finite_values(rewards.flatten().tolist())}
         if self._distills:
             batch = self._experience(examples, torch.zeros_like(rewards), is_stale=False, is_heldout=True)
-            kl = statistics.fmean(float(each.kl.sum()) for each in batch)
-            return (found if means else {"examples": len(batch)}) | {"kl": kl}
+            kls = [float(each.kl.sum()) for each in batch]
+            found = (found if means else {"examples": len(batch)}) | {"kl": statistics.fmean(kls)}
+            values["kl"] = finite_values(kls)
+        self.scores = Scores(
+            values=values,
+            metric="kl" if self._distills else "reward",
+            weights=[1.0] * len(examples),
+            questions=number_questions(examples),
+            answers=self._list_answers(examples[: self._config.num_shown_answers]),
+        )
         return found
+
+    def _list_answers(self, examples: Sequence[Example]) -> list[dict[str, str]]:
+        return [
+            {
+                "prompt": shorten_question(each.question),
+                "expected": str(each.columns.get("answer", "")),
+                "answer": each.text if each.is_finished else f"{each.text} …",
+            }
+            for each in samples_of(examples, self._session.tokenizer)
+        ]
+
+    def probe(self) -> Probes:
+        """As ``Assessed.probe``; the answers are those of ``evaluate``."""
+        if self.subject.can_measure:
+            return Probes()
+        return Probes(
+            remark="Expert parallel ranks and interleaved pipelines cannot answer held-out prompts."
+        )
 
     def _prompts(self, number: int) -> list[Example]:
         """Prompts of a batch; batches count from 1, and are the steps unless dynamic sampling draws more."""

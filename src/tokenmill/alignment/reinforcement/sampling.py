@@ -141,7 +141,7 @@ def _generate(
             sampling=SamplingConfig(temperature=request.temperature, seed=request.seed),
             is_over=lambda ids: ids[-1] in request.stop_ids,
             num_top=0,
-            score_temperature=request.temperature,
+            score_temperature=request.temperature or 1.0,  # greedy answers have the model's own scores
         )
         for turn in turns
     ]

@@ -9,7 +9,7 @@ from tokenmill.html.page import card, figure_grid
 from tokenmill.operations.curves.stored import is_curve, training_curves
 from tokenmill.operations.report_sections.consent import consent_figures
 from tokenmill.operations.report_sections.parts import tiles
-from tokenmill.operations.results import results_of
+from tokenmill.operations.results import ANSWERS_TITLE, CHANGES_TITLE, VERDICT_TITLE, results_of
 from tokenmill.operations.training_labels import progress_label
 
 __all__ = ["key_figures_html", "opt_outs_html", "results_html"]
@@ -18,6 +18,7 @@ _SIZE_TITLE = "Size of the model"
 _PRODUCT_PORTS = ("checkpoint", "adapter", "model", "tokenizer")
 """Outputs that users take away even if another job reads them."""
 _MAX_OUTPUTS = 12
+_VERDICT_TITLES = (VERDICT_TITLE, CHANGES_TITLE, ANSWERS_TITLE)
 _Job = Mapping[str, Any]
 
 
@@ -28,8 +29,11 @@ def results_html(report: Mapping[str, Any], *, with_curves: bool = True, with_su
     """
     jobs = _list_shown_jobs(report)
     figures = _choose_figures(report["jobs"])
+    verdicts = [each for each in figures if each["title"].startswith(_VERDICT_TITLES)]
+    figures = [each for each in figures if each not in verdicts]
     sections = [
         key_figures_html(report) if with_summary else "",
+        card("Did it help?", _verdicts(verdicts)),
         card("Sweep", figure_grid(report["sweep"]["figures"])) if "sweep" in report else "",
         card("Training", join(*map(_training, jobs))) if with_curves else "",
         card("Results", figure_grid([each for each in figures if each["kind"] != "texts"])),
@@ -105,6 +109,22 @@ def _outputs(jobs: Sequence[_Job]) -> Html:
     more = tag("span", f"and {len(items) - _MAX_OUTPUTS:,} more") if len(items) > _MAX_OUTPUTS else ""
     listed = join(*items[:_MAX_OUTPUTS])
     return tag("p.facts-line.outputs", tag("b", "Outputs"), listed, more) if items else Html()
+
+
+def _verdicts(figures: Sequence[Mapping[str, Any]]) -> Html:
+    """Return the sentences of each tuning's verdict, and then the figures and answers behind them."""
+    parts = []
+    for figure in figures:
+        if figure["title"].startswith(VERDICT_TITLE):
+            first, *rest = (row[0] for row in figure["rows"])
+            parts += [
+                tag("h3", figure["title"]),
+                tag("p", tag("b", first)),
+                *(tag("p", each) for each in rest),
+            ]
+    return join(
+        *parts, figure_grid([each for each in figures if not each["title"].startswith(VERDICT_TITLE)])
+    )
 
 
 def _training(job: _Job) -> Html:

@@ -1,0 +1,183 @@
+"""The course of a training on its held-out rows: the best step, when to stop, and the verdict's evidence."""
+
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any, Protocol, runtime_checkable
+
+from tokenmill.alignment.configs import TuningConfig
+from tokenmill.alignment.examples import Examples
+from tokenmill.alignment.session import Session
+from tokenmill.alignment.updater import Updater
+from tokenmill.alignment.verdict import best
+from tokenmill.alignment.verdict.probes import list_general_examples, score_likelihood
+from tokenmill.alignment.verdict.scores import LOWER_IS_BETTER, Scores
+from tokenmill.alignment.verdict.wording import Probes, TuningEvidence
+from tokenmill.errors import ConfigError
+
+__all__: list[str] = []
+
+_NUM_CHECKPOINTS = 2
+"""A resume begins at one of so many newest checkpoints, and needs the best weights as of that one."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Subject:
+    """The name, options and examples of a training."""
+
+    method: str
+    config: TuningConfig
+    """With numbers in place of ``auto``."""
+    train: Examples
+    heldout: Examples
+    can_measure: bool = True
+    """False if the layout of the ranks rules out a measurement of the held-out rows."""
+
+
+@runtime_checkable
+class Assessed(Protocol):
+    """A ``Method`` that ends with a verdict.
+
+    Attributes:
+        subject: its name, options and examples.
+        scores: the rows of its last ``evaluate``; None if that measured nothing.
+    """
+
+    subject: Subject
+    scores: Scores | None
+
+    def probe(self) -> Probes:
+        """Measure what only the first and the final model are asked, other than the general texts."""
+
+
+class Assessor:
+    """Keeps the first, the best and the latest measurement. All ranks call it alike, and decide alike.
+
+    Args:
+        session: this rank.
+        method: the method.
+        updater: of the model that is the result.
+        num_steps: length of the training.
+
+    Raises:
+        ConfigError: the best step is asked for, but nothing is measured.
+    """
+
+    def __init__(self, session: Session, method: Assessed, updater: Updater, num_steps: int) -> None:
+        self._session = session
+        self._method = method
+        self._updater = updater
+        self._num_steps = num_steps
+        self._config = method.subject.config
+        self._measurements: dict[int, Scores] = {}
+        self._first: Probes | None = None
+        self._best_step = 0
+        self._num_since_best = 0
+        self._saved_best_steps: list[int] = []
+        self._check_options()
+
+    def _check_options(self) -> None:
+        config, subject = self._config, self._method.subject
+        if config.heldout_examples and len(subject.heldout) and subject.can_measure:
+            return
+        for name in ("keep_best", "early_stopping_patience"):
+            if getattr(config, name):
+                raise ConfigError(
+                    "the best step is chosen by held-out rows, but none are measured",
+                    where=f"jobs.{self._session.task.job.name}.config.{name}",
+                    expected="held-out rows, heldout_examples above 0, and ranks that can measure them",
+                    got=f"{len(subject.heldout):,} held-out rows, heldout_examples {config.heldout_examples}",
+                    fix="--set jobs.examples.config.heldout_share=0.2, or leave the option out",
+                )
+
+    @property
+    def should_stop(self) -> bool:
+        """Whether the patience of early stopping has run out."""
+        return 0 < self._config.early_stopping_patience <= self._num_since_best
+
+    def add(self, step: int) -> None:
+        """Take over the method's last evaluation, while the model still has the weights of that one."""
+        scores = self._session.on_first(lambda: self._method.scores)
+        if step == 0:
+            self._first = self._probe(scores)
+        if scores is None:
+            return
+        if step and (not self._best_step or scores.rank() < self._measurements[self._best_step].rank()):
+            self._best_step = step
+            self._num_since_best = 0
+            if self._config.keep_best and step < self._num_steps:
+                with self._session.task.doing("best", f"the save of the best weights, of step {step}"):
+                    best.save_best(self._session.task, self._updater, step, self._saved_best_steps)
+        elif step:
+            self._num_since_best += 1
+        kept = {each: self._measurements[each] for each in self._measurements.keys() & {0, self._best_step}}
+        self._measurements = kept | {step: scores}
+
+    def conclude(self, last_step: int, records: Sequence[Mapping[str, Any]]) -> TuningEvidence:
+        """Give the model the weights of the result, and return the evidence; only rank 0 has ``records``."""
+        result_step = self._best_step if self._config.keep_best else last_step
+        if result_step != last_step:
+            best.load_best(self._session.task, self._updater, result_step)
+        return TuningEvidence(
+            job=self._session.task.job.name,
+            measurements=self._measurements,
+            best_step=self._best_step,
+            last_step=last_step,
+            result_step=result_step,
+            num_steps=self._num_steps,
+            has_training_improved=self._has_training_improved(records),
+            first=self._first,
+            final=self._probe(self._measurements.get(result_step)),
+        )
+
+    def _probe(self, scores: Scores | None) -> Probes:
+        config, model = self._config, self._updater.model
+        if not config.heldout_examples:
+            return Probes()
+        probes = self._method.probe()
+        if scores is not None and scores.answers:
+            probes = replace(probes, answers=scores.answers)
+        if not config.check_general_ability or model.role.head != "tokens":
+            return probes
+        train = self._method.subject.train
+        max_tokens = train.max_tokens or len(train.read([0])[0].prompt)
+        max_tokens = min(max_tokens, model.config.learned_positions or max_tokens)
+        texts = list_general_examples(self._session.tokenizer, max_tokens)
+        return replace(probes, general=score_likelihood(model, texts))
+
+    def _has_training_improved(self, records: Sequence[Mapping[str, Any]]) -> bool:
+        """Compare the tenth of the steps that ends with the best one, and the last tenth."""
+        if not self._best_step:
+            return False
+        metric = self._measurements[self._best_step].metric
+        metric = "loss" if metric == "accuracy" else metric  # which stays at 1 once the rows are fitted
+        known = [each for each in records if each.get(metric) is not None]
+        size = math.ceil(len(known) / 10)
+        earlier = [each[metric] for each in known if each["step"] <= self._best_step][-size:]
+        later = [each[metric] for each in known if each["step"] > self._best_step][-size:]
+        if not earlier or not later:
+            return False
+        change = statistics.fmean(later) - statistics.fmean(earlier)
+        return change < 0 if metric in LOWER_IS_BETTER else change > 0
+
+    def begin_save(self) -> dict[str, Any]:
+        """Return the state for a checkpoint, whose best weights are kept for as long as it is."""
+        self._saved_best_steps = [*self._saved_best_steps, self._best_step][-_NUM_CHECKPOINTS:]
+        return {
+            "measurements": {str(step): asdict(each) for step, each in self._measurements.items()},
+            "first": self._first and asdict(self._first),
+            "best_step": self._best_step,
+            "num_since_best": self._num_since_best,
+            "saved_best_steps": self._saved_best_steps,
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Resume from what ``begin_save`` returned."""
+        self._measurements = {int(step): Scores(**each) for step, each in state["measurements"].items()}
+        if first := state["first"]:
+            scores = {name: first[name] and Scores(**first[name]) for name in ("general", "swapped")}
+            self._first = Probes(**first | scores)
+        self._best_step = state["best_step"]
+        self._num_since_best = state["num_since_best"]
+        self._saved_best_steps = state["saved_best_steps"]

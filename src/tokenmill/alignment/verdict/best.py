@@ -1,0 +1,44 @@
+"""The weights of the best measurement so far, in ``progress/best-STEP``."""
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from tokenmill import checkpoint, storage
+from tokenmill.alignment.updater import Updater
+from tokenmill.alignment.weights import write_weights
+from tokenmill.executors.job import Task
+from tokenmill.training.checkpointing.checkpointer import load
+from tokenmill.training.checkpointing.masters import MASTER_PREFIX
+from tokenmill.training.checkpointing.saving import LocalTensor, boxes_of, tensors_to_write
+
+__all__: list[str] = []
+
+_PREFIX = "best-"
+
+
+def save_best(task: Task, updater: Updater, step: int, kept_steps: Collection[int]) -> None:
+    """Write the weights that learn, and remove earlier ones other than ``kept_steps``. A collective."""
+    model = updater.model
+    boxes = boxes_of(tensors_to_write(_list_weights(updater)), copy=False)
+    folder = storage.join(task.progress_url, _name(step))
+    write_weights(boxes.items(), folder, replace(model.state, step=step), model.layout.everyone)
+    if task.rank == 0:
+        kept = {_name(each) for each in (step, *kept_steps)}
+        for name in storage.list_names(task.progress_url):
+            if name.startswith(_PREFIX) and name not in kept:
+                checkpoint.remove(storage.join(task.progress_url, name))
+
+
+def load_best(task: Task, updater: Updater, step: int) -> None:
+    """Give the model the weights that ``save_best`` wrote after a step. A collective."""
+    opened = checkpoint.open_folder(storage.join(task.progress_url, _name(step)))
+    load(opened, [replace(item, name=f"model.{item.name}") for item in _list_weights(updater)])
+    updater.share_weights()
+
+
+def _name(step: int) -> str:
+    return f"{_PREFIX}{step:06d}"
+
+
+def _list_weights(updater: Updater) -> list[LocalTensor]:
+    return [item for item in updater.held() if item.name.startswith(("model.", MASTER_PREFIX))]

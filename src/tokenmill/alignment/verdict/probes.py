@@ -1,0 +1,181 @@
+"""Measurements of a model before and after its training. All are collectives, and none changes the model."""
+
+import zlib
+from collections.abc import Sequence
+from dataclasses import replace
+
+from torch import Tensor
+
+from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.model import ExampleModel, Loss, Terms
+from tokenmill.alignment.planning.memory import needed_cache_tokens, peaks_of
+from tokenmill.alignment.planning.work import Sampled
+from tokenmill.alignment.reinforcement.sampling import (
+    SampleRequest,
+    build_policy_engine,
+    can_sample,
+    sample_part,
+)
+from tokenmill.alignment.session import Session
+from tokenmill.alignment.verdict.general_texts import GENERAL_TEXTS
+from tokenmill.alignment.verdict.scores import Scores, finite_values, has_question, number_questions
+from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.parallel_model import evaluation_mode
+
+__all__: list[str] = []
+
+MAX_ANSWER_TOKENS = 64
+_MAX_COPY_SHARE = 0.25
+"""Of a job's memory on CPUs, where no plan says how much of it is free."""
+_MAX_TEXT_TOKENS = 64
+_MAX_QUESTION_CHARACTERS = 300
+
+
+def run_by_row(
+    model: ExampleModel, examples: Sequence[Example], loss: Loss
+) -> tuple[dict[str, float], dict[str, list[float]]]:
+    """Return the sums of a loss's terms in evaluation mode, and each example's share of them."""
+
+    def numbered(number: int, outputs: Sequence[Tensor]) -> Terms:
+        terms = loss(number, outputs)
+        return {**terms, **{f"{name}#{number}": value for name, value in terms.items()}}
+
+    with evaluation_mode(model.chunks):
+        found = model.run(examples, numbered, learn=False)
+    sums = {name: value for name, value in found.items() if "#" not in name}
+    shares = {name: [found.get(f"{name}#{number}", 0.0) for number in range(len(examples))] for name in sums}
+    return sums, shares
+
+
+def score_likelihood(model: ExampleModel, examples: Sequence[Example]) -> Scores:
+    """Return the loss of each example's answer, in nats per token."""
+    counts = [example.answers[0].num_scored for example in examples]
+    role = model.role
+    model.role = replace(role, temperature=1.0)
+    try:
+        _, rows = run_by_row(model, examples, lambda at, logprobs: {"loss": -logprobs[0].sum() / counts[at]})
+    finally:
+        model.role = role
+    return Scores(
+        values={"loss": finite_values(rows["loss"])},
+        metric="loss",
+        weights=[float(count) for count in counts],
+        questions=number_questions(examples),
+    )
+
+
+def list_general_examples(tokenizer: Tokenizer, max_tokens: int) -> list[Example]:
+    """Return the general texts, cut to a length for which the job has room."""
+    limit = max(2, min(max_tokens, _MAX_TEXT_TOKENS))
+    texts = [[*tokenizer.special.prefix, *tokenizer.encode(text)][:limit] for text in GENERAL_TEXTS]
+    return [Example(ids[:1], [Answer(ids[1:])]) for ids in texts]
+
+
+def swap_questions(examples: Sequence[Example]) -> list[Example]:
+    """Return every answer behind another row's question of about the same length; none if that cannot be.
+
+    No example becomes longer than the longest one, so a question may lose its beginning.
+
+    >>> rows = [Example([1, 2], [Answer([7])]), Example([1, 3, 4], [Answer([8])])]
+    >>> [(list(each.prompt), each.answers[0].ids) for each in swap_questions(rows)]
+    [([1, 3, 4], [7]), ([1, 2], [8])]
+    """
+    distinct = {tuple(example.prompt) for example in examples}
+    if len(distinct) < 2 or not all(map(has_question, examples)):
+        return []
+    # Neighbors in the file or in the alphabet may be alike, so a checksum orders questions of one length.
+    ordered = sorted(distinct, key=lambda prompt: (len(prompt), zlib.crc32(repr(prompt).encode()), prompt))
+    others = dict(zip(ordered, [ordered[1], *ordered[:-1]], strict=True))
+    longest = max(example.num_tokens for example in examples)
+    return [
+        replace(example, prompt=others[tuple(example.prompt)][len(example.answers[0].ids) - longest :])
+        for example in examples
+    ]
+
+
+def choose_questions(examples: Sequence[Example], count: int) -> list[Example]:
+    """Return evenly spaced examples with different questions; of labelled ones, those with a good answer."""
+    usable = {tuple(each.prompt): each for each in examples if each.columns.get("label", True)}
+    questions = [each for each in usable.values() if has_question(each)]
+    count = min(count, len(questions))
+    return [questions[place * len(questions) // count] for place in range(count)]
+
+
+def find_sampling_obstacle(session: Session, model: ExampleModel, count: int) -> str:
+    """Return why a training on stored answers cannot sample so many; empty if it can."""
+    if not can_sample(session.options.parallel):
+        return "expert parallel ranks and interleaved pipelines cannot sample"
+    if session.fit is None:
+        is_copied = model.role.lora is not None or session.options.parallel.sharding == "parameters"
+        num_bytes = model.config.num_parameters * model.dtype.itemsize
+        if is_copied and num_bytes > _MAX_COPY_SHARE * session.task.job.resources.memory_bytes:
+            return "sampling needs a copy of the weights, for which resources.memory_bytes is too low"
+        return ""
+    setup = session.fit.setup
+    work = replace(setup.work, sampled=(Sampled(1, count),))
+    setup = replace(setup, work=work, max_tokens=setup.max_tokens + MAX_ANSWER_TOKENS)
+    setup = replace(setup, cache_tokens=needed_cache_tokens(setup))
+    if peaks_of(setup)["sampling"].total > session.fit.peak.total:
+        return "sampling would take more GPU memory than the training"
+    return ""
+
+
+def answer_questions(
+    model: ExampleModel, questions: Sequence[Example], tokenizer: Tokenizer
+) -> list[dict[str, str]]:
+    """Return ``prompt``, ``expected`` and the greedy ``answer`` of each question."""
+    expected = [_first_turn(each.answers[0]) for each in questions]
+    limit = min(MAX_ANSWER_TOKENS, 2 * max(map(len, expected)))
+    if positions := model.config.learned_positions:
+        limit = min(limit, positions - max(len(each.prompt) for each in questions))
+    request = SampleRequest(
+        name="verdict",
+        seed=0,
+        prompts=[each.prompt for each in questions],
+        num_samples=1,
+        max_new_tokens=limit,
+        temperature=0.0,
+        stop_ids=tokenizer.special.stop_ids,
+    )
+    view = build_policy_engine(model).model
+    # So few tokens are not worth compiling and checking fast paths, nor dividing among replicas.
+    with turned_off(FAST_PATHS):
+        sampled = sample_part(view, request, 0, 1)
+    return [
+        {
+            "prompt": _decode_question(question.prompt, tokenizer),
+            "expected": _decode_answer(ids[:MAX_ANSWER_TOKENS], tokenizer),
+            "answer": _decode_answer(own.answers[0].ids, tokenizer),
+        }
+        for question, ids, own in zip(questions, expected, sampled, strict=True)
+    ]
+
+
+def _first_turn(answer: Answer) -> Sequence[int]:
+    return answer.ids[: list(answer.mask).index(0, 1)] if 0 in answer.mask[1:] else answer.ids
+
+
+def _decode_question(ids: Sequence[int], tokenizer: Tokenizer) -> str:
+    """Return the end of a prompt: its last closed turn if the template closes turns, without role names."""
+    ends = [place for place, each in enumerate(ids) if each in tokenizer.special.stop_ids]
+    if len(ends) > 1 and not _is_text(ids[ends[-1] :], tokenizer):
+        ids = ids[ends[-2] + 1 : ends[-1]]
+    text = tokenizer.decode(ids, skip_special=True).strip()
+    text = text.removeprefix("user\n").removeprefix("User:\n").removesuffix("Assistant:")
+    return shorten_question(text.removesuffix("\nassistant").strip())
+
+
+def _is_text(ids: Sequence[int], tokenizer: Tokenizer) -> bool:
+    """Return whether these ids have more than the one word that opens the assistant's turn."""
+    return len(tokenizer.decode(ids, skip_special=True).split()) > 1
+
+
+def shorten_question(text: str) -> str:
+    """Return the end of a long question."""
+    return text if len(text) <= _MAX_QUESTION_CHARACTERS else f"… {text[-_MAX_QUESTION_CHARACTERS:]}"
+
+
+def _decode_answer(ids: Sequence[int], tokenizer: Tokenizer) -> str:
+    text = tokenizer.decode(ids, skip_special=True).strip()
+    return f"{text} …" if ids and ids[-1] not in tokenizer.special.stop_ids else text

@@ -1,0 +1,127 @@
+"""The values of held-out rows, and their paired change between two measurements (arXiv:2411.00640, 4.2)."""
+
+import math
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass, field
+
+from tokenmill.alignment.examples import Example
+from tokenmill.evaluation.uncertainty import clustered_mean, t_critical_value
+
+__all__: list[str] = []
+
+MIN_QUESTIONS = 6
+"""With fewer, even a gain on every one of them comes by chance more than once in twenty times."""
+LOWER_IS_BETTER = ("loss", "kl")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scores:
+    """One measurement, in plain values that a checkpoint can hold."""
+
+    values: dict[str, list[float | None]]
+    """Metric -> the value of each row; None if it has none. The verdict is about ``metric``."""
+    metric: str
+    weights: list[float]
+    """Of each row in a mean, such as its number of scored tokens."""
+    questions: list[int]
+    """For each row the number of its question. Rows that share one are not independent."""
+    answers: list[dict[str, str]] = field(default_factory=list)
+    """Some answers that were sampled: ``prompt``, ``expected`` and ``answer``."""
+
+    def mean(self, metric: str) -> float | None:
+        """Return the weighted mean over the rows that have a value."""
+        pairs = zip(self.values[metric], self.weights, strict=True)
+        known = [(value, weight) for value, weight in pairs if value is not None]
+        if not known:
+            return None
+        return math.fsum(value * weight for value, weight in known) / math.fsum(each for _, each in known)
+
+    def rank(self) -> tuple[float, ...]:
+        """Return a key that is lower for a better measurement; the loss decides between equal accuracies."""
+        key = []
+        for metric in (self.metric, *(self.values.keys() & {"loss"})):
+            mean = self.mean(metric)
+            if mean is None or (metric == "loss" and None in self.values[metric]):
+                key.append(math.inf)
+            else:
+                key.append(mean if metric in LOWER_IS_BETTER else -mean)
+        return tuple(key)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Change:
+    """A metric in two measurements of the same rows."""
+
+    metric: str
+    before: float
+    after: float
+    interval: tuple[float, float] | None
+    """Of after − before; None if there are too few questions."""
+    num_rows: int
+    num_questions: int
+
+    @property
+    def direction(self) -> int:
+        """1 if the whole interval is a gain, -1 if it is a deterioration, else 0."""
+        if self.interval is None or self.interval[0] <= 0 <= self.interval[1]:
+            return 0
+        has_fallen = self.after < self.before
+        return 1 if has_fallen == (self.metric in LOWER_IS_BETTER) else -1
+
+
+def compare(before: Scores, after: Scores, metric: str = "", confidence: float = 0.95) -> Change | None:
+    """Return the change over the rows that have a value in both; None if there are none.
+
+    The weighted mean is a ratio, whose error is that of its linearization, clustered by question.
+
+    >>> def losses(*values):
+    ...     return Scores(values={"loss": values}, metric="loss", weights=[1] * 6, questions=range(6))
+    >>> change = compare(losses(3, 3, 3, 3, 3, 3), losses(1, 2, 1, 2, 1, 2))
+    >>> change.after, [round(each, 2) for each in change.interval], change.direction
+    (1.5, [-2.07, -0.93], 1)
+    """
+    metric = metric or after.metric
+    columns = zip(before.values[metric], after.values[metric], after.weights, after.questions, strict=True)
+    rows = [(old, new, *rest) for old, new, *rest in columns if old is not None and new is not None]
+    if not rows:
+        return None
+    total = math.fsum(row[2] for row in rows)
+    old_mean = math.fsum(old * weight for old, _, weight, _ in rows) / total
+    new_mean = math.fsum(new * weight for _, new, weight, _ in rows) / total
+    change = new_mean - old_mean
+    questions = [row[3] for row in rows]
+    num_questions = len(set(questions))
+    interval = None
+    if num_questions >= MIN_QUESTIONS:
+        residuals = [(new - old - change) * weight * len(rows) / total for old, new, weight, _ in rows]
+        stderr = clustered_mean(residuals, questions).stderr
+        assert stderr is not None
+        margin = t_critical_value(confidence, num_questions - 1) * stderr
+        interval = (change - margin, change + margin)
+    return Change(
+        metric=metric,
+        before=old_mean,
+        after=new_mean,
+        interval=interval,
+        num_rows=len(rows),
+        num_questions=num_questions,
+    )
+
+
+def has_question(example: Example) -> bool:
+    """Return False for a plain text, whose prompt is only its first token."""
+    return len(example.prompt) > 1
+
+
+def number_questions(examples: Sequence[Example]) -> list[int]:
+    """Return for each example the place of the first one with its prompt; a plain text stands alone."""
+    firsts: dict[Hashable, int] = {}
+    return [
+        firsts.setdefault(tuple(example.prompt) if has_question(example) else place, place)
+        for place, example in enumerate(examples)
+    ]
+
+
+def finite_values(values: Sequence[float]) -> list[float | None]:
+    """Return the values with None for those that are not finite, which JSON cannot hold."""
+    return [value if math.isfinite(value) else None for value in values]

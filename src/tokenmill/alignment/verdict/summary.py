@@ -1,0 +1,100 @@
+"""The verdict for its readers: as figures of the report, and as ``state.extra["tuning"]`` of the result."""
+
+from typing import Any
+
+from tokenmill.alignment.verdict.assessor import Subject
+from tokenmill.alignment.verdict.wording import (
+    TuningEvidence,
+    describe_details,
+    describe_outcome,
+    format_interval,
+)
+from tokenmill.checkpoint import State
+from tokenmill.checkpoint_index import ORIGIN_KEY
+from tokenmill.executors.job import Task
+from tokenmill.operations.results import ANSWERS_TITLE, CHANGES_TITLE, VERDICT_TITLE
+from tokenmill.values import plain
+
+__all__: list[str] = []
+
+TUNING_KEY = "tuning"
+_OPTIONS = ("learning_rate", "batch_size", "schedule", "seed", "loss", "beta", "num_samples")
+
+
+def describe_tuning(subject: Subject, evidence: TuningEvidence, source: State) -> dict[str, Any]:
+    """Return what a model card says of a tuning that began with ``source``; what is unknown is left out."""
+    tuning: dict[str, Any] = {
+        "method": subject.method,
+        "num_rows": len(subject.train),
+        "options": _list_options(subject, evidence),
+        "verdict": " ".join(describe_outcome(evidence)[:2]),
+    }
+    # A tuned checkpoint is no import, but it knows the model that its own tuning began with.
+    origin = source.extra.get(ORIGIN_KEY) or source.extra.get(TUNING_KEY, {}).get("base", {})
+    optional = {
+        "base": {key: origin[key] for key in ("name", "revision") if key in origin},
+        "data": subject.heldout.origin.get("files"),
+        "system_prompt": subject.heldout.origin.get("system_prompt"),
+        "examples": _pair_answers(evidence),
+    }
+    if change := evidence.change():
+        heldout = {name: getattr(change, name) for name in ("metric", "before", "after", "num_rows")}
+        tuning["heldout"] = heldout | ({"interval": list(change.interval)} if change.interval else {})
+    return tuning | {key: value for key, value in optional.items() if value}
+
+
+def _list_options(subject: Subject, evidence: TuningEvidence) -> dict[str, Any]:
+    config = subject.config
+    options = {name: plain(getattr(config, name)) for name in _OPTIONS if hasattr(config, name)}
+    options["num_steps"] = evidence.last_step
+    if not config.num_steps and evidence.last_step == evidence.num_steps:
+        options["num_epochs"] = config.num_epochs
+    if config.keep_best:
+        options["best_step"] = evidence.result_step
+    if config.lora:
+        options |= {"lora.rank": config.lora.rank, "lora.alpha": config.lora.alpha, "nf4": config.nf4}
+    return options
+
+
+def _pair_answers(evidence: TuningEvidence) -> list[dict[str, str]]:
+    if evidence.first is None:
+        return []
+    # A job that was resumed on other ranks may have the answers of only one of the two models.
+    pairs = zip(evidence.first.answers, evidence.final.answers, strict=False)
+    return [
+        {
+            "prompt": new["prompt"],
+            "expected": new["expected"],
+            "before": old["answer"],
+            "after": new["answer"],
+        }
+        for old, new in pairs
+    ]
+
+
+def report_verdict(task: Task, evidence: TuningEvidence) -> None:
+    """Add the verdict, its figures and the answers to the log and the report."""
+    name = task.job.name
+    sentences = [*describe_outcome(evidence), *describe_details(evidence)]
+    task.log.info("%s", " ".join(sentences))
+    task.report.note(f"{VERDICT_TITLE}{name}", *sentences)
+    metrics = sorted(evidence.measurements[0].values) if 0 in evidence.measurements else []
+    changes = {f"held-out {metric}": evidence.change(metric) for metric in metrics}
+    changes["loss on general texts"] = evidence.general_change()
+    rows = [
+        [label, f"{each.before:.4g}", f"{each.after:.4g}", format_interval(each), each.num_rows]
+        for label, each in changes.items()
+        if each is not None
+    ]
+    if rows:
+        columns = ["metric", "before", "after", "change, 95 % interval", "rows"]
+        task.report.table(f"{CHANGES_TITLE}{name}", columns=columns, rows=rows)
+    if answers := _pair_answers(evidence):
+        items = [{"title": each["prompt"], "text": _join_answers(each)} for each in answers]
+        task.report.texts(f"{ANSWERS_TITLE}{name}", items=items)
+
+
+def _join_answers(answers: dict[str, str]) -> str:
+    """Return a line for each of the expected, the old and the new answer."""
+    names = ("expected", "before", "after") if answers["expected"] else ("before", "after")
+    return "\n".join(f"{name}: {' '.join(answers[name].split()) or '(nothing)'}" for name in names)

@@ -1,0 +1,222 @@
+"""Every tuning ends with a verdict, can keep its best step and can stop early."""
+
+import json
+import random
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import scipy.stats
+import torch
+from alignment_ranks import gradients
+from lib.alignment_jobs import METHODS, metrics_of, run_job, run_task, task_of, write_rows
+from lib.ranks import pool, succeeded
+
+from tokenmill import checkpoint
+from tokenmill.alignment.examples import Examples
+from tokenmill.alignment.verdict.scores import Scores, compare
+from tokenmill.alignment.verdict.wording import Probes, TuningEvidence, describe_details, describe_outcome
+from tokenmill.errors import ConfigError
+from tokenmill.executors.job import TaskStopped
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.operations.curves.figures import line_points
+from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.operations.report_sections.results import results_html
+from tokenmill.operations.results import print_results
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.training.parallel_config import ParallelConfig
+
+CONSTANT = {"batch_size": 8, "learning_rate": 0.01, "schedule": "constant", "warmup_share": 0}
+QUIET = {"num_shown_answers": 0, "check_general_ability": False}
+
+
+def opened(outputs):
+    return checkpoint.open_pieces(outputs.get("checkpoint") or outputs["reward_model"])
+
+
+def prepared(small, folder, rows, **config):
+    folder.mkdir(exist_ok=True)
+    config = {"chat_template": "plain", "heldout_share": 0.3} | config
+    inputs = small["conversations"]
+    return inputs | run_job(
+        "prepare", config, folder / "e", rows=write_rows(folder / "r.jsonl", rows), **inputs
+    )
+
+
+@pytest.fixture(scope="module")
+def noise(small, tmp_path_factory):
+    """Answers that can only be learned by heart."""
+    draw = random.Random(0)
+    rows = [
+        {"prompt": f"say {n}", "completion": "".join(draw.choices("abcdefghijklm", k=6))} for n in range(24)
+    ]
+    return prepared(small, tmp_path_factory.mktemp("noise"), rows)
+
+
+def losses(values, weights=None, questions=None):
+    count = len(values)
+    return Scores(
+        values={"loss": list(values)},
+        metric="loss",
+        weights=weights or [1.0] * count,
+        questions=questions or list(range(count)),
+    )
+
+
+def test_the_interval_is_that_of_a_paired_t_test_and_counts_a_question_once():
+    draw = random.Random(1)
+    before, after = ([draw.gauss(mean, 1) for _ in range(9)] for mean in (3, 2))
+    expected = tuple(scipy.stats.ttest_rel(after, before).confidence_interval())
+    assert compare(losses(before), losses(after)).interval == pytest.approx(expected)
+    twice = (losses(each * 2, questions=[*range(9)] * 2) for each in (before, after))
+    assert compare(*twice).interval == pytest.approx(expected)
+    assert compare(losses([*before, None]), losses([*after, 0.0])).interval == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("after", "swapped", "words"),
+    [
+        ([1, 2] * 4, [4, 6] * 4, ["Better", "more than format"]),
+        ([1, 2] * 4, [2, 1] * 4, ["Better", "format and style alone"]),
+        ([2, 4] * 4, [2, 4] * 4, ["No clear gain"]),
+        ([4, 5] * 4, [4, 5] * 4, ["Worse"]),
+        ([1, 2], [4, 6], ["Too few rows"]),
+    ],
+)
+def test_the_words_follow_the_evidence(after, swapped, words):
+    before = losses([3] * len(after))
+    evidence = TuningEvidence(
+        job="sft",
+        measurements={0: before, 5: losses(after)},
+        **dict.fromkeys(("best_step", "last_step", "result_step", "num_steps"), 5),
+        has_training_improved=False,
+        first=Probes(swapped=before, general=losses([2] * 8)),
+        final=Probes(swapped=losses(swapped), general=losses([3, 4] * 4)),
+    )
+    for word, sentence in zip(words, describe_outcome(evidence), strict=True):
+        assert word in sentence
+    assert describe_details(evidence)[0].startswith("General ability has suffered")
+    assert "began in a release" in describe_outcome(replace(evidence, first=None, measurements={}))[0]
+
+
+def test_figures_and_answers_are_those_of_the_plain_models(small, tmp_path, capsys):
+    rows = [
+        {"system": "Be <b>.", "prompt": f"say <i> {n}", "completion": "yes " * (1 + n % 3)} for n in range(30)
+    ]
+    inputs = prepared(small, tmp_path, rows)
+    task = task_of(tmp_path / "sft", inputs)
+    outputs = run_task("sft", CONSTANT | {"num_steps": 3}, task)
+    tuning = opened(outputs).state.extra["tuning"]
+    tokenizer = load_tokenizer(inputs["tokenizer"])
+    heldout = Examples(inputs["examples"], "heldout", ["conversations"], tokenizer.sha256).spread(99)
+    for when, source in {"before": opened(inputs), "after": opened(outputs)}.items():
+        model = Transformer.from_tensors(TransformerConfig(**source.state.model), source.tensors())
+        logprobs = []
+        for each in heldout:
+            ids = torch.tensor([*each.prompt, *each.answers[0].ids])
+            table = model.logits(model(ids[None, :-1])[0]).log_softmax(-1)
+            logprobs += table.gather(1, ids[1:, None])[len(each.prompt) - 1 :, 0].tolist()
+            if each is heldout[0]:
+                first = tokenizer.decode([int(table[len(each.prompt) - 1].argmax())], skip_special=True)
+                assert tuning["examples"][0][when].startswith(first.strip())
+        assert tuning["heldout"][when] == pytest.approx(-sum(logprobs) / len(logprobs), rel=1e-5)
+    assert (tuning["method"], tuning["data"], tuning["system_prompt"]) == ("SFT", ["r.jsonl"], "Be <b>.")
+    assert tuning["num_rows"] + tuning["heldout"]["num_rows"] == len(rows)
+    assert tuning["verdict"].startswith("Better")
+    assert "format and style alone" in tuning["verdict"]
+
+    job = {
+        "name": "sft",
+        "is_last": False,
+        "state": "complete",
+        "counters": {},
+        "figures": task.report.figures,
+    }
+    report = {"jobs": [job], "funnel": [], "reading": []}
+    print_results(report)
+    page = results_html(report, with_summary=False)
+    for text in (capsys.readouterr().out, page):
+        assert all(word in text for word in ("Better: ", "expected: yes", "loss on general texts"))
+    assert "<i>" not in page
+
+
+def test_rows_with_different_system_prompts_name_none_and_no_rows_give_no_verdict(small, tmp_path):
+    rows = [{"system": f"Be {n // 3}.", "prompt": f"say {n}", "completion": "yes"} for n in range(4)]
+    inputs = prepared(small, tmp_path, rows, heldout_share=0)
+    tuning = opened(run_job("sft", {"num_steps": 1}, tmp_path / "a", **inputs)).state.extra["tuning"]
+    assert tuning["verdict"].startswith("Unknown: no held-out row")
+    assert not tuning.keys() & {"system_prompt", "heldout", "examples"}
+    with pytest.raises(ConfigError, match="none are measured"):
+        run_job("sft", {"keep_best": True}, tmp_path / "b", **inputs)
+
+
+@pytest.mark.parametrize(
+    ("method", "metric"),
+    [("dpo", "accuracy"), ("reward model", "accuracy"), ("grpo", "reward"), ("distill", "kl")],
+)
+def test_every_method_has_a_verdict_and_measuring_changes_no_weight(method, metric, small, tmp_path):
+    module, kind, config = METHODS[method]
+    config = config | CONSTANT | {"num_steps": 2, "batch_size": 4}
+    outputs = run_job(module, config, tmp_path / "a", **small[kind])
+    blind = run_job(module, config | {"heldout_examples": 0}, tmp_path / "b", **small[kind])
+    torch.testing.assert_close(opened(outputs).tensors(), opened(blind).tensors(), rtol=0, atol=0)
+    tuning = opened(outputs).state.extra["tuning"]
+    first, last = metrics_of(outputs)
+    assert (tuning["heldout"]["metric"], tuning["data"]) == (metric, ["rows.jsonl"])
+    assert tuning["heldout"]["before"] == pytest.approx(first["before"][f"heldout_{metric}"])
+    assert tuning["heldout"]["after"] == pytest.approx(last[f"heldout_{metric}"])
+    assert len(tuning.get("examples", ())) == (0 if method == "reward model" else 3)
+
+
+@pytest.mark.parametrize("options", [{}, {"dtype": "bfloat16", "lora": {"rank": 8}}], ids=["full", "lora"])
+def test_the_best_step_is_the_result_across_a_stop(options, noise, tmp_path):
+    config = CONSTANT | QUIET | options | {"num_steps": 60, "heldout_every_steps": 3}
+    config |= {"keep_best": True, "early_stopping_patience": 3, "checkpoint_every_steps": 2}
+    whole = run_job("sft", config, tmp_path / "whole", **noise)
+    curve = {each["step"]: each["heldout_loss"] for each in metrics_of(whole) if "heldout_loss" in each}
+    best = min(curve, key=curve.get)
+    assert (opened(whole).state.step, max(curve)) == (best, best + 9)
+    short = run_job("sft", config | {"num_steps": best, "keep_best": False}, tmp_path / "short", **noise)
+    torch.testing.assert_close(opened(whole).tensors(), opened(short).tensors(), rtol=0, atol=0)
+    if options:
+        assert [Path(each.url).read_bytes() for each in whole["adapter"]] == [
+            Path(each.url).read_bytes() for each in short["adapter"]
+        ]
+        return
+    task = task_of(tmp_path / "stopped", noise)
+    with pytest.raises(TaskStopped):
+        run_task("sft", config, replace(task, stop_requested=iter([False] * (best + 4) + [True]).__next__))
+    resumed = run_task("sft", config, replace(task, attempt="b"))
+    torch.testing.assert_close(opened(resumed).tensors(), opened(whole).tensors(), rtol=0, atol=0)
+    assert json.dumps(opened(resumed).state.extra) == json.dumps(opened(whole).state.extra)
+    points = line_points(CurveReader(JobFolder(task.job_url)).poll(), "heldout_loss")
+    assert [step for step, _ in points] == [0, *curve]
+    assert metrics_of(resumed)[0]["before"] == metrics_of(whole)[0]["before"]
+
+
+def test_rows_learned_by_heart_are_called_overfitting(noise, tmp_path):
+    task = task_of(tmp_path / "sft", noise)
+    config = CONSTANT | QUIET | {"num_steps": 40, "microbatch_tokens": 1024}
+    outputs = run_task("sft", config, task)
+    assert [each["step"] for each in metrics_of(outputs) if "heldout_loss" in each] == [*range(4, 41, 4)]
+    assert "verfitting: the held-out loss was best" in opened(outputs).state.extra["tuning"]["verdict"]
+    assert "--set jobs.sft.config.keep_best=true" in json.dumps(task.report.figures)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", [{"sharding": "parameters"}, {"pp": 2}])
+def test_two_ranks_keep_the_same_step_and_give_the_same_verdict(layout, noise, tmp_path):
+    config = CONSTANT | {"num_steps": 60, "heldout_every_steps": 3, "dtype": "float64"}
+    config |= {"keep_best": True, "early_stopping_patience": 2, "optimizer": {"eps": 1e-4}}
+    one = opened(run_job("sft", config, tmp_path / "one", **noise))
+    mesh = ParallelConfig(**layout).mesh(2)
+    outputs = succeeded(
+        pool(2).run(gradients, "sft", config | {"parallel": layout}, tmp_path / "two", noise, mesh=mesh)
+    )
+    two = opened(outputs[0][1])
+    assert two.state.step == one.state.step < 50
+    torch.testing.assert_close(two.tensors(), one.tensors(), rtol=0, atol=1e-8)
+    for key in ("verdict", "examples"):
+        assert two.state.extra["tuning"][key] == one.state.extra["tuning"][key]
