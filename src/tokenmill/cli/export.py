@@ -6,7 +6,7 @@ import signal
 import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -42,6 +42,17 @@ _Writer = Callable[[str, str], "ExportedModel"]
 """Exports into a folder, given that and the name for a GGUF file."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class _Permissions:
+    public: Annotated[bool, typer.Option("--public", help="Let everyone read the repository on the Hub.")] = (
+        False
+    )
+    allow_modules: AllowModulesOption = None
+
+
+_NO_PERMISSIONS = _Permissions()
+
+
 @command
 def export(
     model: ModelArgument,
@@ -66,17 +77,14 @@ def export(
         str, typer.Option("--tokenizer", metavar="FILE", help="Its tokenizer, if it has none beside it.")
     ] = "",
     *,
-    public: Annotated[
-        bool, typer.Option("--public", help="Let everyone read the repository on the Hub.")
-    ] = False,
-    allow_modules: AllowModulesOption = None,
+    permissions: _Permissions = _NO_PERMISSIONS,
     output: Output,
 ) -> None:
     """Write a model as a Hugging Face folder, a LoRA adapter or a GGUF file, for Ollama or to the Hub."""
-    allow_imports(allow_modules or ())
+    allow_imports(permissions.allow_modules or ())
     url, is_file = storage.absolute(folder).rstrip("/"), folder.endswith(".gguf")
     kind = kind or ("gguf" if is_file else "folder")
-    _check_target(url, kind, is_file=is_file, public=public)
+    _check_target(url, kind, is_file=is_file, public=permissions.public)
     port = "adapter" if kind == "adapter" else "checkpoint"
     source = _source(model, port)
     if not output.json:  # its value names the source
@@ -84,7 +92,7 @@ def export(
     write = _choose_writer(source, model, kind, dtype, tokenizer, output, is_upload=storage.is_hub(url))
     with _interrupted_by_sigterm():
         if storage.is_hub(url):
-            done, num_bytes = _upload(write, url, public=public)
+            done, num_bytes = _upload(write, url, public=permissions.public)
         else:
             done, num_bytes = _store(write, url, is_file=is_file)
     lines = [f"{source} -> {folder}: {kind}, {done.dtype}, {num_bytes / 1e6:,.1f} MB"]
