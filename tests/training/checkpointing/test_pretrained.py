@@ -198,11 +198,11 @@ def test_a_tokenizer_beside_a_gguf_file_is_read(tmp_path: Path, monkeypatch: pyt
     (tmp_path / "tokenizer.json").write_bytes(own.data)
     names = ["a.gguf", "tokenizer.json"]
     task = task_for(str(tmp_path / "import"), {"model": [str(tmp_path / name) for name in names]})
-    model, tokenizer = pretrained._open(task)
+    model, tokenizer = pretrained._open_pieces(task.inputs("model"))
     assert (model, tokenizer.sha256) == (held, own.sha256)
     task = task_for(str(tmp_path / "import"), {"model": [str(tmp_path / "a.gguf")]})
     with pytest.raises(FormatError, match=r"unknown rule(.|\n)*tokenizer\.json"):
-        pretrained._open(task)
+        pretrained._open_pieces(task.inputs("model"))
 
 
 def test_an_import_begins_anew_after_it_was_cut_off(tmp_path: Path) -> None:
