@@ -11,6 +11,8 @@ from tokenmill.training.checkpointing import model_card
 
 __all__ = ["build_card"]
 
+_CUSTOM_BLOCKS = b'"base_model.model.layers.'
+"""Begins the names in a custom module's adapter; transformers has a decoder around the blocks."""
 _RESIZE = """\
 if len(tokenizer) > model.get_input_embeddings().num_embeddings:  # the adapter has new tokens
     model.resize_token_embeddings(len(tokenizer))
@@ -35,6 +37,9 @@ tokenizer = AutoTokenizer.from_pretrained("PATH_OF_THIS_FOLDER")
 model = {loader}.from_pretrained({arguments})
 {resize}model = PeftModel.from_pretrained(model, "PATH_OF_THIS_FOLDER")
 ```"""
+    if _CUSTOM_BLOCKS in _read_header(files[WEIGHTS_NAME]):
+        subject = "a custom module, which transformers cannot load"
+        usage = "Merge it into the checkpoint that it was trained on: `tokenmill recipes merge-adapter`."
     origin = {"base": {"name": base, "revision": revision}}
     metadata = {"library_name": "peft", "tags": ["lora"]}
     return model_card.build_card(
@@ -44,5 +49,8 @@ model = {loader}.from_pretrained({arguments})
 
 def _is_multimodal(weights: bytes) -> bool:
     """Return whether the header of a safetensors file names the decoder of a multimodal model."""
-    header_bytes = int.from_bytes(weights[:8], "little")
-    return b".language_model." in weights[8 : 8 + header_bytes]
+    return b".language_model." in _read_header(weights)
+
+
+def _read_header(weights: bytes) -> bytes:
+    return weights[8 : 8 + int.from_bytes(weights[:8], "little")]
