@@ -162,6 +162,8 @@ def run_steps(recipe: Recipe, sizes: TransformerConfig, name: str, *, num_steps:
     config = {**job.config, **({"num_steps": num_steps} if "num_steps" in job.config else {})}
     if config.get("batch_size") == "auto":  # the plan is for the largest
         config["batch_size"] = OfflineConfig().max_batch_size
+    if "num_steps" in config:
+        config["num_shown_answers"] = 0  # decoding in plain mode takes long, and only runs below the peak
     if "method" in config:
         config["rewards"] = [*config["rewards"], {"kind": "function", "function": f"{__name__}.numbered"}]
     with _alone(sizes, task) as sessions, counting() as counts:
