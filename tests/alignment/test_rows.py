@@ -144,10 +144,10 @@ def test_formats_give_the_same_examples(small, tmp_path):
             [["ask", "Completion", "x"], *([*row.values()] for row in ROWS)]
         )
     config, inputs = {"heldout_share": 0.2, "columns": {"prompt": "ask"}}, small["conversations"]
-    for name in ("hub", "rows.csv"):
+    for name, file_name in (("hub", b"train.parquet"), ("rows.csv", b"rows.csv")):
         found = run_job("prepare", config, tmp_path / f"of-{name}", rows=files(tmp_path / name), **inputs)
         one, other = ([Path(each.url).read_bytes() for each in own["examples"]] for own in (found, inputs))
-        assert one == other
+        assert [each.replace(file_name, b"rows.jsonl") for each in one] == other  # a header names the file
 
 
 def test_malformed_rows_stop_the_job_unless_they_are_tolerated(small, tmp_path):
