@@ -15,6 +15,8 @@ from tokenmill.cli import app
 from tokenmill.errors import ConfigError, InputError, JobError
 from tokenmill.evaluation.evaluate_config import GenerativeConfig
 from tokenmill.evaluation.generation import _prompt
+from tokenmill.evaluation.grading.answers import judge
+from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.tokens.files import load_tokenizer
@@ -113,6 +115,23 @@ def test_a_row_is_asked_with_the_prompt_that_sft_trains_on(row, trained_model, t
     assert trained.removeprefix(asked).lstrip().startswith("Because.")
 
 
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"completion": "The total is 7 apples."},
+        {"completion": "3 + 4 = 7"},
+        {"completion": "It is \\boxed{7}, not 8."},
+        {"solution": "It takes 7 steps, not 8.", "answer": 7},
+    ],
+)
+def test_the_judge_number_finds_the_value_in_a_written_solution(row, tmp_path):
+    write_rows(tmp_path / "test.de.jsonl", [{"prompt": "How many?", **row}])
+    manager = TaskManager("", {}, {}, (), (), ConversationsConfig(judge="number"))
+    [problem] = manager.read(whole_file(str(tmp_path / "test.de.jsonl")))
+    assert problem.task == "test_de"
+    assert [grade.right for grade in judge([problem] * 2, ["So 7.", "So 8."])] == [True, False]
+
+
 def test_a_served_model_on_a_csv_with_one_refused_prompt(server, caplog):
     Path("key").write_text("sk-0123456789abcdef")
     Path("key").chmod(0o600)
@@ -182,6 +201,9 @@ def test_a_checkpoint_continues_prompts_without_answers(server, trained_model):
         (["chats.csv", "piqa"], {}, "no log-probabilities"),
         (["chats.csv"], {"judge": "numbr"}, "unknown judge"),
         (["chats.csv"], {"judge": "own_rewards.lenght"}, "length"),
+        (["chats.csv"], {"judge": "number"}, "nothing to compare with"),
+        (["chats.csv"], {"judge": "letter"}, "nothing to compare with"),
+        (["chats.csv"], {"judge": "python", "allow_code": True}, "no tests"),
         (["chats.csv"], {"device": "cpu"}, "--device"),
         (["piqa"], {"judge": "number"}, "no task has a use"),
         (["task.yaml"], {}, "has no rows"),

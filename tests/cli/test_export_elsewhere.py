@@ -120,6 +120,23 @@ def test_an_export_for_ollama(tuned, tmp_path):
     assert GgufModel(f"{tmp_path}/model.gguf").metadata["general.name"] == "small sft"
 
 
+def test_a_files_name_does_not_change_how_llama_cpp_tokenizes(tuned, tmp_path):
+    invoke("export", tuned, tmp_path / "taught-by-Phi-3.gguf")
+    assert "general.name" not in GgufModel(f"{tmp_path}/taught-by-Phi-3.gguf").metadata
+
+
+def test_an_uploaded_adapter_names_no_folder(tuned, tmp_path, writable):
+    adapter = tmp_path / "adapter"
+    adapter.mkdir()
+    (adapter / "adapter_model.safetensors").write_bytes(b"\2" + bytes(7) + b"{}")
+    (adapter / "adapter_config.json").write_text(json.dumps({"base_model_name_or_path": "/home/ada/small"}))
+    tokenizer = tuned.parent / "tokenizer.json"
+    invoke("export", adapter, "hf://me/lora", "--format", "adapter", "--tokenizer", tokenizer)
+    files = writable.files("me/lora")
+    assert b"Base model: small" in files["README.md"]
+    assert not any(b"/home" in data for data in files.values())
+
+
 def test_the_answers_of_a_quantized_file_are_counted(tuned, tmp_path):
     said = invoke("export", tuned, tmp_path / "a.gguf", "--dtype", "q8_0")
     assert "Of 1 held-out questions, each asked by itself, the file answers 0 word for word" in said

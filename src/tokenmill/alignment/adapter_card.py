@@ -2,8 +2,10 @@
 
 import json
 from collections.abc import Mapping
+from pathlib import PurePath
 from typing import Any
 
+from tokenmill import storage
 from tokenmill.alignment.adapters import CONFIG_NAME, WEIGHTS_NAME
 from tokenmill.alignment.new_tokens import TOKENS_NAME
 from tokenmill.tokens.special import parse_companion
@@ -11,6 +13,7 @@ from tokenmill.training.checkpointing import model_card
 
 __all__ = ["build_card"]
 
+_BASE_KEY = "base_model_name_or_path"
 _CUSTOM_BLOCKS = b'"base_model.model.layers.'
 """Begins the names in a custom module's adapter; transformers has a decoder around the blocks."""
 _RESIZE = """\
@@ -19,10 +22,20 @@ if len(tokenizer) > model.get_input_embeddings().num_embeddings:  # the adapter 
 """
 
 
-def build_card(files: Mapping[str, bytes], where: str, tuning: Mapping[str, Any] | None = None) -> bytes:
-    """Return the ``README.md`` for an adapter's files, given by name; raises FormatError if it is damaged."""
+def build_card(
+    files: Mapping[str, bytes],
+    where: str,
+    tuning: Mapping[str, Any] | None = None,
+    *,
+    is_upload: bool = False,
+) -> bytes:
+    """Return the ``README.md`` for an adapter's files, given by name; raises FormatError if it is damaged.
+
+    The card of an upload names no folder of this machine.
+    """
     options = parse_companion(CONFIG_NAME, files[CONFIG_NAME], where)
-    base = str(options.get("base_model_name_or_path") or "")
+    name = str(options.get(_BASE_KEY) or "")
+    base = "" if is_upload and PurePath(name).is_absolute() else name
     arguments = json.dumps(base or "BASE_MODEL", ensure_ascii=False)
     if revision := options.get("revision"):
         arguments += f", revision={json.dumps(revision)}"
@@ -40,11 +53,19 @@ model = {loader}.from_pretrained({arguments})
     if _CUSTOM_BLOCKS in _read_header(files[WEIGHTS_NAME]):
         subject = "a custom module, which transformers cannot load"
         usage = "Merge it into the checkpoint that it was trained on: `tokenmill recipes merge-adapter`."
-    origin = {"base": {"name": base, "revision": revision}}
+    origin = {"base": {"name": name, "revision": revision}}
     metadata = {"library_name": "peft", "tags": ["lora"]}
     return model_card.build_card(
         f"A LoRA adapter for {subject}.", usage, metadata, {**(tuning or {}), **origin}
     )
+
+
+def drop_local_base(config: bytes, where: str) -> bytes:
+    """Return an adapter's config for an upload: a base model in a folder of this machine is not named."""
+    options = parse_companion(CONFIG_NAME, config, where)
+    if not PurePath(str(options.get(_BASE_KEY) or "")).is_absolute():
+        return config
+    return storage.dump_json({**options, _BASE_KEY: None}, indent=2)
 
 
 def _is_multimodal(weights: bytes) -> bool:

@@ -134,7 +134,7 @@ def _choose_writer(
     from tokenmill.training.checkpointing.pretrained import ModelExportConfig
 
     if kind == "adapter":
-        return lambda folder, _: _copy_adapter(source, model, folder, dtype, tokenizer)
+        return lambda folder, _: _copy_adapter(source, model, folder, dtype, tokenizer, is_upload=is_upload)
     values = {"format": kind, "dtype": dtype, "gguf_card": is_upload}
     options = config.build(ModelExportConfig, values, "tokenmill export")
     check_format(options, "--")
@@ -308,10 +308,12 @@ def _convert(
         return export_model(options, opened, found, folder, gguf_name=gguf_name, meter=meter)
 
 
-def _copy_adapter(source: str, model: str, folder: str, dtype: str, tokenizer: str) -> "ExportedModel":
+def _copy_adapter(
+    source: str, model: str, folder: str, dtype: str, tokenizer: str, *, is_upload: bool
+) -> "ExportedModel":
     """Copy an adapter, with a model card and the tokenizer and chat template that it was trained with."""
     from tokenmill.alignment import adapters
-    from tokenmill.alignment.adapter_card import build_card
+    from tokenmill.alignment.adapter_card import build_card, drop_local_base
     from tokenmill.alignment.new_tokens import TOKENS_NAME
     from tokenmill.inference.loading import tokenizer_of
     from tokenmill.training.checkpointing.pretrained import ExportedModel, files_of
@@ -329,8 +331,10 @@ def _copy_adapter(source: str, model: str, folder: str, dtype: str, tokenizer: s
     files = files_of(tokenizer_of(source, model, tokenizer))
     listed = [name for name in storage.list_names(source) if name in (*names, TOKENS_NAME)]
     files |= {name: storage.read_bytes(storage.join(source, name)) for name in listed}
-    tuning = _find_tuning(source, model)
-    files["README.md"] = build_card(files, storage.join(source, adapters.CONFIG_NAME), tuning)
+    where = storage.join(source, adapters.CONFIG_NAME)
+    files["README.md"] = build_card(files, where, _find_tuning(source, model), is_upload=is_upload)
+    if is_upload:
+        files[adapters.CONFIG_NAME] = drop_local_base(files[adapters.CONFIG_NAME], where)
     for name, data in files.items():
         storage.write_atomic(storage.join(folder, name), data)
     return ExportedModel(names=tuple(files), dtype="as trained")

@@ -58,7 +58,8 @@ _PATHS = {"completions": "/completions", "chat": "/chat/completions"}
 _RETRY_STATUSES = (408, 425, 429, 500, 502, 503, 504)
 """Transient HTTP errors."""
 _CONFIG_FIXES = {
-    401: "name the file of the key in the recipe (secrets: {NAME: FILE}) and set key_variable: NAME",
+    401: "name the file of the key in the recipe (secrets: {NAME: FILE}) and set key_variable: NAME; "
+    "for tokenmill evaluate, --api-key-file FILE",
     403: "use a key that may ask this model",
     404: "check model, api, and base_url: it ends before /completions, as http://localhost:8000/v1 does",
     407: "give the proxy's login, percent-encoded: export https_proxy=http://USER:PASSWORD@HOST:PORT, and "

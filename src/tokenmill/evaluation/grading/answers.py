@@ -216,6 +216,26 @@ def _boxed(text: str, answers: Sequence[str]) -> GradedAnswer:
     return _by_value(last_boxed(text), answers)
 
 
+_WORD = re.compile(r"(?<![\\\w])[^\W\d_]{2,}")
+_MAX_WORDS_OF_VALUE = 2
+
+
+def read_accepted(name: str, solution: str) -> str | None:
+    """Return what a judge can accept of a written solution; None if no reply could be judged right.
+
+    >>> read_accepted("number", "3 + 4 makes 7."), read_accepted("boxed", "3 + 4 makes 7 in all.")
+    ('7', None)
+    """
+    if name == "letter" and _chosen_letter(solution) is None:
+        return None
+    if name not in ("number", "boxed") or last_boxed(solution) or "#### " in solution:
+        return solution
+    num_words = len(_WORD.findall(solution))
+    if name == "boxed":
+        return solution if num_words <= _MAX_WORDS_OF_VALUE else None
+    return _last_number(solution) if num_words or "=" in solution else solution
+
+
 _BRACES = re.compile(r"\\.|[{}]", re.DOTALL)
 
 

@@ -7,6 +7,7 @@ The reader and the rules for columns are those of fine-tuning. A file is a task,
 
 import dataclasses
 import itertools
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -14,7 +15,8 @@ from typing import Any
 
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.formats.reading import Account, ReaderConfig
-from tokenmill.errors import FormatError, InputError
+from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.evaluation.grading.answers import PYTHON, read_accepted
 from tokenmill.evaluation.tasks.items import REPLY, REWARD, Problem, check_item
 from tokenmill.executors.job import Piece, Tolerance
 from tokenmill.tokens.chat.messages import Chat
@@ -27,6 +29,8 @@ _Messages = list[dict[str, Any]]
 _UNSCORED = ("empty_answer", "undesirable", "tool_call")
 """Reasons for which a well-formed row has no answer to compare with."""
 _METRICS = {REPLY: "exact_match", REWARD: REWARD}
+_VALUE_JUDGES = ("number", "boxed", "letter")
+_SUFFIXES = re.compile(r"(\.\w+)?\.(gz|zstd?|bz2|xz|lz4)$|\.\w+$")
 _NUM_PROBED = 20
 """Rows that tell the format of a file; its first ones may be malformed."""
 
@@ -44,6 +48,15 @@ class ConversationsConfig:
     reader: ReaderConfig = field(default_factory=ReaderConfig)
     """Format and encoding of the files."""
 
+    def __post_init__(self) -> None:
+        if self.judge == PYTHON:  # it would run each row's own solution as the tests, which then pass
+            raise ConfigError(
+                "conversations have no tests for a program",
+                where="judge",
+                got=PYTHON,
+                fix="define a task in YAML with judge: python, whose answers are the tests",
+            )
+
     @property
     def metric(self) -> str:
         """The primary metric of the judge."""
@@ -51,8 +64,9 @@ class ConversationsConfig:
 
 
 def task_name(piece: Piece) -> str:
-    """Return the name of the task of a file of conversations."""
-    return piece.name.rpartition("/")[2].partition(".")[0].replace(":", "_") or "conversations"
+    """Return the name of the task of a file of conversations, such as test_de for test.de.jsonl.gz."""
+    stem = _SUFFIXES.sub("", piece.name.rpartition("/")[2])
+    return re.sub("[.:]", "_", stem) or "conversations"
 
 
 def holds_conversations(piece: Piece, config: ConversationsConfig) -> bool:
@@ -107,6 +121,8 @@ def _check_counts(counts: Counter[str], firsts: Mapping[str, str], *, is_whole: 
     if is_broken or (is_whole and firsts and not counts["kept"]):
         reason = max(malformed or firsts, key=counts.__getitem__)
         fix = "fix these rows"
+        if reason == "no_value":
+            fix = "put the bare values into a column answer, or choose another --judge"
         if reason == "no_column":
             fix = (
                 "name the columns: --columns '{prompt: NAME, completion: NAME}'; or score rows without "
@@ -133,6 +149,7 @@ def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str)
         raise RowError("tool_call", "its last answer is a tool call")
     if not is_rewarded and not expected:
         raise RowError("empty_answer", "an answer without text")
+    accepted = _find_value(columns, expected, config.judge) if config.judge in _VALUE_JUDGES else expected
     chat = None
     if config.as_chat:
         chat = _read_chat(source, _as_turn(prompt, "user"))
@@ -145,12 +162,23 @@ def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str)
         task=task,
         prompt_version=f"conversations, judge {config.judge}",
         query=prompt if isinstance(prompt, str) else _transcribe(prompt),
-        answers=(expected,) if expected else (),
+        answers=(accepted,) if accepted else (),
         judge=config.judge,
         max_new_tokens=_choose_limit(expected),
         chat=chat,
         row={**columns, "prompt": prompt} if is_rewarded else None,
     )
+
+
+def _find_value(columns: Row, solution: str, judge: str) -> str:
+    """Return what a checker accepts: the column ``answer`` as in reinforcement learning, or the solution."""
+    given = next((value for name, value in columns.items() if name.lower() == "answer"), None)
+    if isinstance(given, str | int | float) and str(given).strip():
+        solution = final_answer(str(given)).strip()
+    accepted = read_accepted(judge, solution)
+    if accepted is None:
+        raise RowError("no_value", f"the judge {judge} finds nothing to compare with in {solution!r:.80}")
+    return accepted
 
 
 def _split_answer(source: PublishedRow, *, needs_answer: bool) -> tuple[Content, dict[str, Any]]:

@@ -18,7 +18,7 @@ from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.grading.answers import check_judge
 from tokenmill.evaluation.grading.sandbox import Sandbox
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
-from tokenmill.evaluation.tasks.conversations import ConversationsConfig
+from tokenmill.evaluation.tasks.conversations import ConversationsConfig, task_name
 from tokenmill.evaluation.tasks.definitions import read_definition
 from tokenmill.evaluation.tasks.items import PREPARED, REWARD, Item, Problem, whole_file
 from tokenmill.evaluation.tasks.manager import TaskManager
@@ -78,10 +78,13 @@ def check_task_files(files: TaskFiles, config: EvaluateConfig, option: Callable[
     kinds = TaskKinds()
     names = [name for name in files.items if name in BENCHMARKS]
     judges: set[str] = set()
+    task_urls: dict[str, str] = {}
     for piece in list_pieces(files.items):
         name = manager.format_of(piece)
         is_chat = manager.holds_conversations(piece)
         kinds.has_conversations |= is_chat
+        if is_chat and (first := task_urls.setdefault(task_name(piece), piece.url)) != piece.url:
+            _log.warning("%s and %s have one name, so they are scored together as one task", first, piece.url)
         if name in BENCHMARKS:
             names.append(name)
             continue

@@ -1,6 +1,7 @@
 """A checkpoint as a GGUF file, and the Modelfile and the card that go with it."""
 
 import contextlib
+import re
 import shlex
 import shutil
 import tempfile
@@ -23,6 +24,9 @@ from tokenmill.training.checkpointing.model_card import build_card, describe_siz
 
 __all__: list[str] = []
 
+_RESERVED_TITLES = re.compile("phi-?3|modern-bert", re.IGNORECASE)
+"""llama.cpp tokenizes by other rules if a model's ``general.name`` has one of these."""
+
 
 class GgufExport:
     """The export of a checkpoint to the GGUF file ``url``; raises InputError without a tokenizer."""
@@ -43,7 +47,8 @@ class GgufExport:
         """Write the file, given a function that returns a weight by its name."""
         sizes = TransformerConfig(**self._state.model)
         metadata = vocabulary(self._tokenizer, sizes.vocab_size, where="inputs.tokenizer")
-        metadata["general.name"] = self._choose_title()
+        if not _RESERVED_TITLES.search(title := self._choose_title()):
+            metadata["general.name"] = title
         kind: torch.dtype | str = torch.float32  # K-quants are made of the unrounded weights
         if dtype not in K_QUANTS:
             kind = dtype if dtype in PACKED else getattr(torch, dtype)
