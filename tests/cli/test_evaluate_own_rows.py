@@ -132,6 +132,16 @@ def test_the_judge_number_finds_the_value_in_a_written_solution(row, tmp_path):
     assert [grade.right for grade in judge([problem] * 2, ["So 7.", "So 8."])] == [True, False]
 
 
+def test_a_label_can_be_the_answer_and_unused_columns_are_named(tmp_path):
+    (tmp_path / "mine.csv").write_text(
+        "question,passage,label\nIs it?,It is.,True\nIs it?,It is not.,False\n"
+    )
+    manager = TaskManager("", {}, {}, (), (), ConversationsConfig(columns={"completion": "label"}))
+    problems = list(manager.read(whole_file(str(tmp_path / "mine.csv"))))
+    assert [problem.answers for problem in problems] == [("True",), ("False",)]
+    assert manager.warnings == ["the model is not shown these parts of mine.csv: column passage"]
+
+
 def test_a_served_model_on_a_csv_with_one_refused_prompt(server, caplog):
     Path("key").write_text("sk-0123456789abcdef")
     Path("key").chmod(0o600)

@@ -30,7 +30,9 @@ _UNSCORED = ("empty_answer", "undesirable", "tool_call")
 """Reasons for which a well-formed row has no answer to compare with."""
 _METRICS = {REPLY: "exact_match", REWARD: REWARD}
 _VALUE_JUDGES = ("number", "boxed", "letter")
+_KNOWN_UNUSED = ("column answer", "column rejected", "column label", "column id")
 _SUFFIXES = re.compile(r"(\.\w+)?\.(gz|zstd?|bz2|xz|lz4)$|\.\w+$")
+_MAX_UNUSED_NAMES = 10
 _NUM_PROBED = 20
 """Rows that tell the format of a file; its first ones may be malformed."""
 
@@ -92,6 +94,7 @@ def read_conversations(piece: Piece, config: ConversationsConfig, warnings: list
     """
     counts = Counter[str]()
     firsts: dict[str, str] = {}
+    unused = Counter[str]()
 
     def leave_out(place: str, reason: str, detail: str) -> None:
         counts[reason] += 1
@@ -101,18 +104,24 @@ def read_conversations(piece: Piece, config: ConversationsConfig, warnings: list
     for place, row in read_chat_rows([piece], config.reader, config.columns, account):
         try:
             with row_errors():
-                problem = _build_problem(renamed(row, config.columns), config, task_name(piece), place)
+                problem, names = _build_problem(renamed(row, config.columns), config, task_name(piece), place)
         except RowError as error:
             leave_out(place, *error.args)
             continue
         check_item(problem, place)
         counts["kept"] += 1
+        unused.update(names)
         yield problem
     _check_counts(counts, firsts, is_whole=piece.start == 0 and piece.end == piece.num_bytes)
     for reason, first in firsts.items():
         warnings.append(
             f"{counts[reason]:,} of {counts.total():,} rows are not scored ({reason}); the first is {first}"
         )
+    for own in config.columns.values():
+        del unused[f"column {own.partition('.')[0]}"]
+    if unused:  # such as the choices of a question
+        listed = ", ".join(name for name, _ in unused.most_common(_MAX_UNUSED_NAMES))
+        warnings.append(f"the model is not shown these parts of {piece.name}: {listed}")
 
 
 def _check_counts(counts: Counter[str], firsts: Mapping[str, str], *, is_whole: bool) -> None:
@@ -137,10 +146,12 @@ def _check_counts(counts: Counter[str], firsts: Mapping[str, str], *, is_whole: 
         )
 
 
-def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str) -> Problem:
+def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str) -> tuple[Problem, list[str]]:
+    """Return the problem of a row, and the names of the parts of the row that it does not use."""
     columns = PublishedRow(row).reward_columns()
     source = PublishedRow(columns, as_chat=config.as_chat)
-    if str(source.peek("label")).strip().lower() == "false":
+    is_class = config.columns.get("completion", "").lower() == "label"
+    if not is_class and str(source.peek("label")).strip().lower() == "false":
         raise RowError("undesirable", "its label is false")
     is_rewarded = config.judge == REWARD
     prompt, answer = _split_answer(source, needs_answer=not is_rewarded)
@@ -149,7 +160,7 @@ def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str)
         raise RowError("tool_call", "its last answer is a tool call")
     if not is_rewarded and not expected:
         raise RowError("empty_answer", "an answer without text")
-    accepted = _find_value(columns, expected, config.judge) if config.judge in _VALUE_JUDGES else expected
+    accepted = _find_value(columns, expected, config) if config.judge in _VALUE_JUDGES else expected
     chat = None
     if config.as_chat:
         chat = _read_chat(source, _as_turn(prompt, "user"))
@@ -157,7 +168,7 @@ def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str)
             prompt = [message.as_dict() for message in chat.messages]
     elif not isinstance(prompt, str):
         raise RowError("wrong_type", "messages need a chat template, which is turned off")
-    return Problem(
+    problem = Problem(
         id=place,
         task=task,
         prompt_version=f"conversations, judge {config.judge}",
@@ -168,16 +179,20 @@ def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str)
         chat=chat,
         row={**columns, "prompt": prompt} if is_rewarded else None,
     )
+    if is_rewarded:  # the function gets all columns
+        return problem, []
+    return problem, [name for name in source.unused() if name.lower() not in _KNOWN_UNUSED]
 
 
-def _find_value(columns: Row, solution: str, judge: str) -> str:
+def _find_value(columns: Row, solution: str, config: ConversationsConfig) -> str:
     """Return what a checker accepts: the column ``answer`` as in reinforcement learning, or the solution."""
     given = next((value for name, value in columns.items() if name.lower() == "answer"), None)
-    if isinstance(given, str | int | float) and str(given).strip():
+    if "completion" not in config.columns and isinstance(given, str | int | float) and str(given).strip():
         solution = final_answer(str(given)).strip()
-    accepted = read_accepted(judge, solution)
+    accepted = read_accepted(config.judge, solution)
     if accepted is None:
-        raise RowError("no_value", f"the judge {judge} finds nothing to compare with in {solution!r:.80}")
+        detail = f"the judge {config.judge} finds nothing to compare with in {solution!r:.80}"
+        raise RowError("no_value", detail)
     return accepted
 
 
