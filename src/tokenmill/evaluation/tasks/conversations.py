@@ -7,6 +7,7 @@ The reader and the rules for columns are those of fine-tuning. A file is a task,
 
 import dataclasses
 import itertools
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -14,7 +15,8 @@ from typing import Any
 
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.formats.reading import Account, ReaderConfig
-from tokenmill.errors import FormatError, InputError
+from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.evaluation.grading.answers import PYTHON, read_accepted
 from tokenmill.evaluation.tasks.items import REPLY, REWARD, Problem, check_item
 from tokenmill.executors.job import Piece, Tolerance
 from tokenmill.tokens.chat.messages import Chat
@@ -27,6 +29,10 @@ _Messages = list[dict[str, Any]]
 _UNSCORED = ("empty_answer", "undesirable", "tool_call")
 """Reasons for which a well-formed row has no answer to compare with."""
 _METRICS = {REPLY: "exact_match", REWARD: REWARD}
+_VALUE_JUDGES = ("number", "boxed", "letter")
+_KNOWN_UNUSED = ("column answer", "column rejected", "column label", "column id")
+_SUFFIXES = re.compile(r"(\.\w+)?\.(gz|zstd?|bz2|xz|lz4)$|\.\w+$")
+_MAX_UNUSED_NAMES = 10
 _NUM_PROBED = 20
 """Rows that tell the format of a file; its first ones may be malformed."""
 
@@ -44,6 +50,15 @@ class ConversationsConfig:
     reader: ReaderConfig = field(default_factory=ReaderConfig)
     """Format and encoding of the files."""
 
+    def __post_init__(self) -> None:
+        if self.judge == PYTHON:  # it would run each row's own solution as the tests, which then pass
+            raise ConfigError(
+                "conversations have no tests for a program",
+                where="judge",
+                got=PYTHON,
+                fix="define a task in YAML with judge: python, whose answers are the tests",
+            )
+
     @property
     def metric(self) -> str:
         """The primary metric of the judge."""
@@ -51,8 +66,9 @@ class ConversationsConfig:
 
 
 def task_name(piece: Piece) -> str:
-    """Return the name of the task of a file of conversations."""
-    return piece.name.rpartition("/")[2].partition(".")[0].replace(":", "_") or "conversations"
+    """Return the name of the task of a file of conversations, such as test_de for test.de.jsonl.gz."""
+    stem = _SUFFIXES.sub("", piece.name.rpartition("/")[2])
+    return re.sub("[.:]", "_", stem) or "conversations"
 
 
 def holds_conversations(piece: Piece, config: ConversationsConfig) -> bool:
@@ -78,6 +94,7 @@ def read_conversations(piece: Piece, config: ConversationsConfig, warnings: list
     """
     counts = Counter[str]()
     firsts: dict[str, str] = {}
+    unused = Counter[str]()
 
     def leave_out(place: str, reason: str, detail: str) -> None:
         counts[reason] += 1
@@ -87,18 +104,24 @@ def read_conversations(piece: Piece, config: ConversationsConfig, warnings: list
     for place, row in read_chat_rows([piece], config.reader, config.columns, account):
         try:
             with row_errors():
-                problem = _build_problem(renamed(row, config.columns), config, task_name(piece), place)
+                problem, names = _build_problem(renamed(row, config.columns), config, task_name(piece), place)
         except RowError as error:
             leave_out(place, *error.args)
             continue
         check_item(problem, place)
         counts["kept"] += 1
+        unused.update(names)
         yield problem
     _check_counts(counts, firsts, is_whole=piece.start == 0 and piece.end == piece.num_bytes)
     for reason, first in firsts.items():
         warnings.append(
             f"{counts[reason]:,} of {counts.total():,} rows are not scored ({reason}); the first is {first}"
         )
+    for own in config.columns.values():
+        del unused[f"column {own.partition('.')[0]}"]
+    if unused:  # such as the choices of a question
+        listed = ", ".join(name for name, _ in unused.most_common(_MAX_UNUSED_NAMES))
+        warnings.append(f"the model is not shown these parts of {piece.name}: {listed}")
 
 
 def _check_counts(counts: Counter[str], firsts: Mapping[str, str], *, is_whole: bool) -> None:
@@ -107,6 +130,8 @@ def _check_counts(counts: Counter[str], firsts: Mapping[str, str], *, is_whole: 
     if is_broken or (is_whole and firsts and not counts["kept"]):
         reason = max(malformed or firsts, key=counts.__getitem__)
         fix = "fix these rows"
+        if reason == "no_value":
+            fix = "put the bare values into a column answer, or choose another --judge"
         if reason == "no_column":
             fix = (
                 "name the columns: --columns '{prompt: NAME, completion: NAME}'; or score rows without "
@@ -121,10 +146,12 @@ def _check_counts(counts: Counter[str], firsts: Mapping[str, str], *, is_whole: 
         )
 
 
-def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str) -> Problem:
+def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str) -> tuple[Problem, list[str]]:
+    """Return the problem of a row, and the names of the parts of the row that it does not use."""
     columns = PublishedRow(row).reward_columns()
     source = PublishedRow(columns, as_chat=config.as_chat)
-    if str(source.peek("label")).strip().lower() == "false":
+    is_class = config.columns.get("completion", "").lower() == "label"
+    if not is_class and str(source.peek("label")).strip().lower() == "false":
         raise RowError("undesirable", "its label is false")
     is_rewarded = config.judge == REWARD
     prompt, answer = _split_answer(source, needs_answer=not is_rewarded)
@@ -133,6 +160,7 @@ def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str)
         raise RowError("tool_call", "its last answer is a tool call")
     if not is_rewarded and not expected:
         raise RowError("empty_answer", "an answer without text")
+    accepted = _find_value(columns, expected, config) if config.judge in _VALUE_JUDGES else expected
     chat = None
     if config.as_chat:
         chat = _read_chat(source, _as_turn(prompt, "user"))
@@ -140,17 +168,32 @@ def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str)
             prompt = [message.as_dict() for message in chat.messages]
     elif not isinstance(prompt, str):
         raise RowError("wrong_type", "messages need a chat template, which is turned off")
-    return Problem(
+    problem = Problem(
         id=place,
         task=task,
         prompt_version=f"conversations, judge {config.judge}",
         query=prompt if isinstance(prompt, str) else _transcribe(prompt),
-        answers=(expected,) if expected else (),
+        answers=(accepted,) if accepted else (),
         judge=config.judge,
         max_new_tokens=_choose_limit(expected),
         chat=chat,
         row={**columns, "prompt": prompt} if is_rewarded else None,
     )
+    if is_rewarded:  # the function gets all columns
+        return problem, []
+    return problem, [name for name in source.unused() if name.lower() not in _KNOWN_UNUSED]
+
+
+def _find_value(columns: Row, solution: str, config: ConversationsConfig) -> str:
+    """Return what a checker accepts: the column ``answer`` as in reinforcement learning, or the solution."""
+    given = next((value for name, value in columns.items() if name.lower() == "answer"), None)
+    if "completion" not in config.columns and isinstance(given, str | int | float) and str(given).strip():
+        solution = final_answer(str(given)).strip()
+    accepted = read_accepted(config.judge, solution)
+    if accepted is None:
+        detail = f"the judge {config.judge} finds nothing to compare with in {solution!r:.80}"
+        raise RowError("no_value", detail)
+    return accepted
 
 
 def _split_answer(source: PublishedRow, *, needs_answer: bool) -> tuple[Content, dict[str, Any]]:
