@@ -121,17 +121,7 @@ def check_training(
     if found:
         _check_vocabulary(config, found[0][1], start, prefix)
     if SIZE in origins and SIZE not in names:  # another job chooses model and batch
-        if "." in config.optimizer.kind and is_open(config, "schedule.peak_learning_rate"):
-            warnings += (
-                f"the input size chooses a learning rate for AdamW or Muon, which may not suit "
-                f"{config.optimizer.kind}; choose one with --set {prefix}.schedule.peak_learning_rate=RATE",
-            )
-        if (config.model_changes or {}).get("module") and is_open(config, "schedule.peak_learning_rate"):
-            warnings += (
-                "the input size chooses steps and learning rates for tokenmill's own model, of which a "
-                "custom module takes only the sizes; to compare rates: "
-                f"--sweep {prefix}.schedule.peak_learning_rate=0.003,0.01,0.03",
-            )
+        warnings += _describe_chosen_rate(config, prefix)
         layers = {name: values for name, values in (config.model_changes or {}).items() if name in BASES}
         model = config.model or changed_model(PRESETS[TrainerConfig.preset], {"model_changes": layers})
         return Findings(warnings=warnings + _check_custom_layers(config, model))
@@ -150,6 +140,24 @@ def check_training(
     if start is not None and not _extends_positions(spec.model, start):
         warnings += _describe_long_sequences(start, config.seq_len, prefix)
     return Findings(warnings=warnings, refusal=layout_refusal(spec, request.num_tasks, key=key))
+
+
+def _describe_chosen_rate(config: TrainerConfig, prefix: str) -> tuple[str, ...]:
+    """Return a warning if the input ``size`` chooses a learning rate for code that its rules do not know."""
+    if not is_open(config, "schedule.peak_learning_rate"):
+        return ()
+    if "." in config.optimizer.kind:
+        return (
+            f"the input size chooses a learning rate for AdamW or Muon, which may not suit "
+            f"{config.optimizer.kind}; choose one with --set {prefix}.schedule.peak_learning_rate=RATE",
+        )
+    if (config.model_changes or {}).get("module"):
+        return (
+            "the input size chooses steps and learning rates for tokenmill's own model, of which a "
+            "custom module takes only the sizes; to compare rates: "
+            f"--sweep {prefix}.schedule.peak_learning_rate=0.003,0.01,0.03",
+        )
+    return ()
 
 
 def _describe_long_sequences(start: KnownModel, seq_len: int, prefix: str) -> tuple[str, ...]:
