@@ -142,7 +142,7 @@ def run(config: PrepareConfig, task: Task) -> None:
 
 def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> None:
     """Raise what ``run`` would raise for the shard with this tokenizer; no output is written."""
-    for _ in _examples(config, task, _tokenizer(config, task, tokenizer)):
+    for _ in _examples(config, task, _tokenizer(config, task, tokenizer), {"system_prompt": None}):
         pass
 
 

@@ -250,7 +250,9 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     sweep: Any = recorded.pop("sweep") or before.get("sweep")
     if (tracking := recorded.pop("tracking")) is None:
         tracking = before.get("tracking")
-    first_contents = recipe.contents.first if recipe.contents else before.get("first_contents")
+    contents = {key: before.get(key) for key in ("first_contents", "earlier_contents")}
+    if recipe.contents:
+        contents = {"first_contents": recipe.contents.first, "earlier_contents": recipe.contents.earlier}
     del recorded["contents"]
     del recorded["choices"]
     del recorded["webhooks"]
@@ -262,7 +264,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         "created": before["created"],
         "recipe": recorded,
         "jobs": rows,
-        **({"first_contents": first_contents} if first_contents else {}),
+        **{key: digests for key, digests in contents.items() if digests},
         **({"hardware": hardware} if hardware else {}),
         **({"tracking": tracking} if tracking else {}),
         **({"webhooks": webhooks} if webhooks else {}),

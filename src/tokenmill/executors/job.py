@@ -319,6 +319,8 @@ class InputContents:
 
     first: Mapping[str, str]
     """The digest of the content that an input had when the run first read it."""
+    earlier: Mapping[str, str]
+    """The digest that an input had before its last edit, to which ``--keep-old-inputs`` returns."""
     verified: tuple[str, ...]
     """The inputs whose present content is known to be the one of the recipe's jobs."""
 

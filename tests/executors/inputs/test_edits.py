@@ -2,6 +2,7 @@
 
 import json
 import os
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
@@ -67,9 +68,26 @@ def test_content_decides_and_an_undone_edit_brings_the_results_back(rows):
     assert "inputs.rows has changed" in invoke(RUN)
     assert "changed" not in invoke("resume run") + invoke(RUN)
     assert texts() == ["two"]
+    for _ in range(2):
+        invoke("resume run --keep-old-inputs")
+        assert texts() == ["one"]
+    invoke(RUN)
+    assert texts() == ["two"]
     rows.write_text("text\none\n")
     invoke(RUN)
     assert folders_of("run")["first"].url == first
+
+
+def test_resume_keeps_checkpoints_and_no_deleted_work_is_returned_to(rows):
+    invoke(RUN)
+    folder = Path(folders_of("run")["first"].url)
+    (folder / "manifest.json").unlink()
+    (folder / "progress/step-000001").mkdir(parents=True)
+    rows.write_text("text\ntwo\n")
+    assert "resume run --keep-old-inputs" in invoke("resume run", code=1)
+    invoke(RUN)
+    invoke("gc run --superseded")
+    assert "no work on the earlier files" in invoke("resume run --keep-old-inputs", code=1)
 
 
 def test_a_large_input_keeps_its_work(rows, monkeypatch, caplog):
@@ -80,11 +98,15 @@ def test_a_large_input_keeps_its_work(rows, monkeypatch, caplog):
     assert texts() == ["one"]
 
 
-def test_a_run_without_digests_follows_an_edit_too(rows, tmp_path):
+def test_a_run_without_digests_follows_an_edit_too(rows, tmp_path, caplog):
     invoke(RUN)
     record = json.loads((tmp_path / "run/run.json").read_text())
     del record["first_contents"]
     (tmp_path / "run/run.json").write_text(json.dumps(record))
+    os.utime(rows, (rows.stat().st_mtime + 99,) * 2)
+    for _ in range(2):
+        caplog.clear()
+        assert "was written again" in invoke(RUN) + caplog.text
     rows.with_name("b.csv").write_text("text\ntwo\n")
     invoke(RUN)
     assert texts() == ["one", "two"]

@@ -1,11 +1,12 @@
 """A first reading of a fine-tuning's rows, so that bad ones are found before the weights are needed."""
 
+import contextlib
 import logging
 import tempfile
 from dataclasses import replace
 
 from tokenmill import config, storage
-from tokenmill.errors import FixScope, TokenmillError
+from tokenmill.errors import FixScope, MissingExtraError, TokenmillError
 from tokenmill.executors.graph import Node, lay_out
 from tokenmill.executors.inputs.listing import needs_pin
 from tokenmill.executors.job import Piece, Recipe, Shard, Task
@@ -38,7 +39,8 @@ def check_rows(recipe: Recipe, run_dir: str) -> None:
         paths = node.sources["rows"].paths if "rows" in node.sources else ()
         is_import = role_of_entry(importer.job.entry).name == "import"
         if is_import and paths and not any(map(needs_pin, paths)):
-            _check_job(node, importer, run_url)
+            with contextlib.suppress(MissingExtraError):  # a login node may lack the packages of the tasks
+                _check_job(node, importer, run_url)
 
 
 def _check_job(node: Node, importer: Node, run_url: str) -> None:

@@ -10,13 +10,13 @@ Large and remote inputs are not read for a digest, and keep their finished work;
 import hashlib
 import os
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import InputChangedError
 from tokenmill.executors.changes import REWRITTEN, find_input_changes, is_fresh
-from tokenmill.executors.graph import content_key, source_of
+from tokenmill.executors.graph import content_key, lay_out, source_of
 from tokenmill.executors.inputs.downloads import MODEL_INPUTS
 from tokenmill.executors.inputs.finder import input_home
 from tokenmill.executors.inputs.listing import list_input, needs_pin
@@ -32,6 +32,8 @@ MAX_SMALL_BYTES = 100_000_000
 MAX_SMALL_FILES = 1000
 _LARGE = "large"
 """Stands for the digest of a local input beyond these limits."""
+_UNKNOWN = "unknown"
+"""Stands for the digest of the content that an earlier release read."""
 _KEEP_OPTION = "--keep-old-inputs"
 
 
@@ -56,45 +58,66 @@ def follow_edits(
         recipe: a loaded recipe.
         run_dir: its run, which need not exist.
         report: gets a sentence for each input that was edited.
-        keeps_old: keep the work on the earlier content, as for a large input.
-        is_resume: the command only continues a run, so it does not replace a complete job.
+        keeps_old: keep the work on the earlier content, as for a large input, or return to it.
+        is_resume: the command only continues a run, so it replaces no job whose work may be expensive.
 
     Raises:
-        InputChangedError: it would have to.
+        InputChangedError: it would have to, or there is no earlier work to return to.
     """
     run_url = storage.absolute(run_dir)
     recipe = with_recorded_edits(recipe, run_url)
-    first = dict(read_run(run_url).get("first_contents", {})) if is_run(run_url) else {}
-    edits = dict(recipe.edits)
+    record = read_run(run_url) if is_run(run_url) else {}
+    first = dict(record.get("first_contents", {}))
+    earlier = dict(record.get("earlier_contents", {}))
     verified: list[str] = []
     for key, (name, paths) in _find_local_inputs(recipe).items():
         digest = _digest_content(paths, run_url)
-        before = edits.get(key, first.get(key))
+        before = recipe.edits.get(key, first.get(key))
+        if keeps_old and key in earlier and digest == before:  # an earlier command has followed the edit
+            recipe = _with_content(recipe, key, earlier[key], first)
+            _refuse_missing_work(recipe, name, paths, run_url)
+            before = earlier.pop(key)
         if not digest or before == _LARGE:
             continue
         readers = _find_readers(run_url, paths) if digest != before else []
-        if before is None and (digest == _LARGE or not _has_other_files(readers, paths)):
-            first[key] = digest
-            continue
-        if digest != before and keeps_old and readers:
+        if before is None:
+            predicates = set() if digest == _LARGE else _find_changes(readers, paths)
+            if not predicates:
+                first[key] = digest
+            if predicates <= {REWRITTEN}:  # a later time may be a copy's, so the job only warns of it
+                continue
+        if readers and keeps_old:
             report(f"warning: inputs.{name} has changed, and {_KEEP_OPTION} keeps the work on the old files")
             continue
         verified.append(key)
         if digest == before:
             continue
         if is_resume:
-            _refuse_complete_readers(name, paths, run_dir)
-        if not readers:
-            first[key] = digest
-        edits[key] = digest
-        if first.setdefault(key, "unknown") == digest:
-            del edits[key]
+            _refuse_lost_work(name, paths, run_dir)
         if readers:
-            report(
-                f"inputs.{name} has changed ({', '.join(paths):.200}): the jobs that depend on it work on "
-                f"the present files, and the earlier results stay. To continue with those: {_KEEP_OPTION}"
-            )
-    return replace(recipe, edits=edits, contents=InputContents(first=first, verified=tuple(verified)))
+            first.setdefault(key, _UNKNOWN)
+            earlier[key] = before or _UNKNOWN
+            report(_describe_edit(name, paths, run_dir))
+        else:
+            first[key] = digest
+        recipe = _with_content(recipe, key, digest, first)
+    return replace(recipe, contents=InputContents(first=first, earlier=earlier, verified=tuple(verified)))
+
+
+def _with_content(recipe: Recipe, key: str, digest: str, first: Mapping[str, str]) -> Recipe:
+    """Return the recipe whose jobs are those of an input's content with this digest."""
+    edits = {**recipe.edits, key: digest}
+    if digest == first.get(key):
+        del edits[key]
+    return replace(recipe, edits=edits)
+
+
+def _describe_edit(name: str, paths: Sequence[str], run_dir: str) -> str:
+    return (
+        f"inputs.{name} has changed ({', '.join(paths):.200}): the jobs that depend on it work on the "
+        "present files, and the earlier results stay. To return to those: "
+        f"tokenmill resume {shlex.quote(run_dir)} {_KEEP_OPTION}"
+    )
 
 
 def _find_local_inputs(recipe: Recipe) -> dict[str, tuple[str, tuple[str, ...]]]:
@@ -151,16 +174,31 @@ def _find_readers(run_url: str, paths: tuple[str, ...]) -> list[JobFolder]:
     return readers
 
 
-def _has_other_files(readers: Sequence[JobFolder], paths: tuple[str, ...]) -> bool:
-    """Return whether names or sizes show an edit in a run without digests; a later time may be a copy's."""
+def _find_changes(readers: Sequence[JobFolder], paths: tuple[str, ...]) -> set[str]:
+    """Return the changes that names, sizes and times show in a run without digests."""
     urls = {file.url for path in paths for file in list_input(path)}
     changes = (change for folder in readers for change in find_input_changes(folder))
-    return any(change.url in urls and change.predicate != REWRITTEN for change in changes)
+    return {change.predicate for change in changes if change.url in urls}
 
 
-def _refuse_complete_readers(name: str, paths: tuple[str, ...], run_dir: str) -> None:
+def _refuse_missing_work(recipe: Recipe, name: str, paths: tuple[str, ...], run_url: str) -> None:
+    """Refuse to return to jobs that have no work, since they would take the present files for the old."""
+    folders = [node.folder for node in lay_out(recipe, run_url).values()]
+    if not any(is_job(each.url) and _reads(each, paths) and not is_fresh(each) for each in folders):
+        raise InputChangedError(
+            f"the run has no work on the earlier files of inputs.{name} with these options",
+            where=", ".join(paths),
+            fix=f"leave out {_KEEP_OPTION}, or put the earlier files back",
+        )
+
+
+def _refuse_lost_work(name: str, paths: tuple[str, ...], run_dir: str) -> None:
+    """Refuse to replace a job that has done more than some shards of only this small input."""
     for job, folder in folders_of(run_dir).items():
-        if has_manifest(folder.url) and _reads(folder, paths):
+        if not _reads(folder, paths) or is_fresh(folder):
+            continue
+        has_checkpoints = bool(storage.list_names(folder.at("progress")))
+        if has_manifest(folder.url) or has_checkpoints or len(folder.sources) > 1:
             raise InputChangedError(
                 f"inputs.{name} has changed since the job {job} read it",
                 where=", ".join(paths),

@@ -101,19 +101,22 @@ def measure_caches() -> dict[str, int]:
 def with_released_imports(jobs: Iterable[Job], run_url: str) -> tuple[Job, ...]:
     """Return the jobs with the weights of those imports released that are no result and can be made again."""
     folders = folders_of(run_url)
-    models = [name for name, folder in folders.items() if _has_checkpoint(folder)]
-    # The last checkpoint is the run's model, or the base of its adapter.
+    models = [name for name, folder in folders.items() if _has_port(folder, "checkpoint")]
+    # The last checkpoint is the run's model, and an unmerged adapter is of no use without its base.
     imports = [name for name in models[:-1] if folders[name].job.entry == _IMPORT]
     needed = _find_read_by_others(run_url) if imports else set()
+    for folder in folders.values() if imports else ():
+        if _has_port(folder, "adapter") and not _has_port(folder, "checkpoint"):
+            needed |= {_real(source.folder) for source in folder.sources.values() if source.folder}
     free = [name for name in imports if _real(folders[name].url) not in needed and _has_source(folders[name])]
     return tuple(
         replace(job, release=(*job.release, "checkpoint")) if job.name in free else job for job in jobs
     )
 
 
-def _has_checkpoint(folder: JobFolder) -> bool:
+def _has_port(folder: JobFolder, port: str) -> bool:
     outputs = (folder.manifest() or {}).get("outputs", ())
-    return any(output["name"].startswith("checkpoint/") for output in outputs)
+    return any(output["name"].startswith(f"{port}/") for output in outputs)
 
 
 def _has_source(folder: JobFolder) -> bool:
