@@ -79,7 +79,7 @@ def test_bad_rows_are_found_before_the_import():
     assert not Path("runs/bad").exists()
 
 
-def test_imports_are_shared_and_gc_frees_what_can_go():
+def test_imports_are_shared_and_gc_frees_what_can_go(monkeypatch):
     tune("a")
     tune("b")
     assert shard("a").samefile(shard("b"))
@@ -89,6 +89,8 @@ def test_imports_are_shared_and_gc_frees_what_can_go():
     torch.testing.assert_close(imported, wide, rtol=0, atol=0)
     assert "shared" in invoke("gc", "runs", "--dry-run")
     assert "size" in invoke("status", "runs")
+    monkeypatch.setattr("tokenmill.operations.runs.table._MAX_MEASURED_FILES", 3)
+    assert " over " in invoke("status", "runs")
     shutil.rmtree("runs/a")
     first = Path(folders_of("runs/b")["sft"].url)
     add_rows(ROWS[:-1])

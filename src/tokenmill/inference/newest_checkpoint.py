@@ -1,6 +1,7 @@
 """The model of a run whose training is unfinished: its newest checkpoint, with any adapters merged."""
 
 import os
+import re
 import secrets
 import shlex
 from typing import Any
@@ -20,6 +21,7 @@ from tokenmill.inference.unfinished_runs import may_be_running, refuse_unfinishe
 __all__: list[str] = []
 
 _PREFIX = "merged-"
+_ADAPTER = re.compile(r"model\..*\.lora_a")
 _SHARD_BYTES = 2_000_000_000
 _CONVERSIONS = ("import", "new_tokens")
 """Roles of the jobs that only prepare a model for a training."""
@@ -97,7 +99,8 @@ def _list_tensors(url: str) -> list[str]:
 def _merge_adapters(job: JobFolder, learned: Checkpoint) -> str:
     """Return the folder of the base model with the adapters added, in a local job's folder.
 
-    It is written once for a step, and replaces that of an earlier one.
+    It is written once for a step, and replaces that of an earlier one. The result is empty if an adapter
+    belongs to no matrix of the base, since it would be left out.
 
     Raises:
         StorageError: the job's folder cannot be written to.
@@ -112,6 +115,9 @@ def _merge_adapters(job: JobFolder, learned: Checkpoint) -> str:
     files = input_files(job.sources["checkpoint"], "checkpoint", job.run_url)
     urls = {file.name.rpartition("/")[2]: file.url for file in files}
     base = Checkpoint(urls.pop(checkpoint.INDEX_NAME), urls)
+    adapted = {each.removesuffix("lora_a") + "weight" for each in learned.names if _ADAPTER.fullmatch(each)}
+    if not adapted <= set(base.names):
+        return ""
     own = f"{url}.{secrets.token_hex(4)}"  # another process may merge the same step
     try:
         _write_merged(own, base, learned)

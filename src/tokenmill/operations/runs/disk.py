@@ -6,6 +6,7 @@ superseded results    of jobs with earlier options or inputs; they may never com
 
 import contextlib
 import glob
+import itertools
 import os
 import re
 import stat
@@ -65,12 +66,13 @@ class DiskUse:
     num_files: int
 
 
-def measure_folders(urls: Iterable[str]) -> DiskUse:
-    """Return the size of folders, without following links; those in object stores are not listed."""
+def measure_folders(urls: Iterable[str], max_files: int | None = None) -> DiskUse:
+    """Return the size of local folders, or of their first ``max_files`` files; links are not followed."""
     num_bytes = 0
     num_files = 0
     linked: dict[tuple[int, int], tuple[int, int]] = {}
-    for status in (each for url in urls if storage.is_local(url) for each in _stat_files(url)):
+    files = (each for url in urls if storage.is_local(url) for each in _stat_files(url))
+    for status in itertools.islice(files, max_files):
         num_files += 1
         key = (status.st_dev, status.st_ino)
         num_bytes += 0 if key in linked else status.st_size

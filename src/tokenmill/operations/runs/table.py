@@ -13,20 +13,31 @@ from tokenmill.operations.tables import print_table
 
 __all__ = ["live_runs", "print_runs", "run_label"]
 
+_MAX_MEASURED_FILES = 5000
+"""A list of runs must stay quick on a parallel file system; ``gc`` measures all files."""
+
 
 def run_label(summary: RunSummary) -> str:
     """Return the path of a run as it would be typed here."""
     return _one_line(summary.url.removeprefix(os.path.join(os.getcwd(), "")))
 
 
+def _describe_size(url: str) -> str:
+    use = measure_folders([url], _MAX_MEASURED_FILES)
+    if not use.num_bytes:
+        return ""
+    prefix = "over " if use.num_files == _MAX_MEASURED_FILES else ""
+    return prefix + units.size(use.num_bytes)
+
+
 def print_runs(summaries: Sequence[RunSummary]) -> None:
     """Print a row for each run, and below them what the unfinished ones are doing."""
     columns, rows = _make_table(summaries)
     # Not part of a summary, since every poll would have to list all files.
-    sizes = [measure_folders([summary.url]).num_bytes for summary in summaries]
+    sizes = [_describe_size(summary.url) for summary in summaries]
     if any(sizes):
         columns.append("size")
-        rows = [[*row, units.size(size) if size else "-"] for row, size in zip(rows, sizes, strict=True)]
+        rows = [[*row, size or "-"] for row, size in zip(rows, sizes, strict=True)]
     print_table(columns, rows)
     for summary in summaries:
         if note := summary.problem or summary.message:
