@@ -4,16 +4,21 @@ import json
 import random
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import scipy.stats
+import tokenizers
 import torch
 from alignment_ranks import gradients
 from lib.alignment_jobs import METHODS, metrics_of, run_job, run_task, task_of, write_rows
 from lib.ranks import pool, succeeded
+from tokenizers import models
 
 from tokenmill import checkpoint
+from tokenmill.alignment import sft
 from tokenmill.alignment.examples import Examples
+from tokenmill.alignment.verdict import probes
 from tokenmill.alignment.verdict.scores import Scores, compare
 from tokenmill.alignment.verdict.wording import Probes, TuningEvidence, describe_details, describe_outcome
 from tokenmill.errors import ConfigError
@@ -25,7 +30,10 @@ from tokenmill.operations.curves.figures import line_points
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.operations.report_sections.results import results_html
 from tokenmill.operations.results import print_results
+from tokenmill.tokens.engine import Encoded
+from tokenmill.tokens.engine.windows import encode_texts
 from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.parallel_config import ParallelConfig
 
 CONSTANT = {"batch_size": 8, "learning_rate": 0.01, "schedule": "constant", "warmup_share": 0}
@@ -203,6 +211,30 @@ def test_rows_learned_by_heart_are_called_overfitting(noise, tmp_path):
     assert [each["step"] for each in metrics_of(outputs) if "heldout_loss" in each] == [*range(4, 41, 4)]
     assert "verfitting: the held-out loss was best" in opened(outputs).state.extra["tuning"]["verdict"]
     assert "--set jobs.sft.config.keep_best=true" in json.dumps(task.report.figures)
+
+
+def test_a_failure_of_the_answers_does_not_cost_the_result(noise, tmp_path):
+    task = task_of(tmp_path, noise)
+    with mock.patch.object(probes, "sample_part", side_effect=torch.OutOfMemoryError):
+        tuning = opened(run_task("sft", {"num_steps": 1}, task)).state.extra["tuning"]
+    assert "heldout" in tuning
+    assert "No answers are shown" in json.dumps(task.report.figures)
+
+
+@pytest.mark.parametrize("model", [models.WordLevel({"+": 0}, "?"), models.BPE({"+": 0}, [])])
+def test_a_tokenizer_without_english_is_not_checked_on_it(model, noise, tmp_path):
+    sums = tokenizers.Tokenizer(model)
+    with mock.patch.object(Tokenizer, "encode_flat", lambda _, texts: Encoded.of(encode_texts(sums, texts))):
+        task = task_of(tmp_path, noise)
+        run_task("sft", {"num_steps": 1, "num_shown_answers": 0}, task)
+    assert "General ability was not checked" in json.dumps(task.report.figures)
+
+
+def test_an_objective_may_read_other_examples_than_its_batch(noise, tmp_path, monkeypatch):
+    objective = sft.objective
+    monkeypatch.setattr(sft, "objective", lambda model, batch: objective(model, [*batch, *batch]))
+    [record] = metrics_of(run_job("sft", QUIET | {"num_steps": 1}, tmp_path, **noise))
+    assert record["heldout_loss"] > 0
 
 
 @pytest.mark.slow

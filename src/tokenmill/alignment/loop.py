@@ -27,7 +27,7 @@ from tokenmill.alignment.verdict.scores import Scores, finite_values, number_que
 from tokenmill.alignment.verdict.summary import TUNING_KEY, describe_tuning, report_verdict
 from tokenmill.alignment.verdict.wording import Probes
 from tokenmill.alignment.weights import Role, adopt_checkpoint, merged_weights, owned, write_weights
-from tokenmill.errors import ConfigError, DivergenceError
+from tokenmill.errors import ConfigError, DivergenceError, TokenmillError
 from tokenmill.executors.gangs.ending import record_error
 from tokenmill.executors.gangs.logged_steps import write_diverged_steps
 from tokenmill.executors.graph import DIAGNOSTIC_OPTIONS
@@ -133,6 +133,8 @@ class Offline:
         with evaluation_mode(self._model.chunks):
             read, loss = self._objective(self._model, batch)
         metrics, shares = probes.run_by_row(self._model, read, loss)
+        if len(read) != len(batch):  # a user's objective whose terms are not those of the rows
+            return metrics | {"examples": len(batch)}
         is_by_token = isinstance(loss, MeanLikelihood)
         weights = [float(each.answers[0].num_scored) if is_by_token else 1.0 for each in batch]
         total = sum(weights)
@@ -160,10 +162,14 @@ class Offline:
             return replace(found, remark=f"No answers are shown, since {obstacle}.")
         try:
             answers = probes.answer_questions(self._model, questions, self._session.tokenizer)
-        except ConfigError as error:  # a custom model may learn, and yet not generate
-            return replace(
-                found, remark=f"No answers are shown, since the model cannot sample: {error.what}."
-            )
+        except Exception as error:  # a model may learn, and yet not generate; that must not cost the result
+            layout = self._model.layout
+            is_divided = layout.model.size > 1 or self._session.options.parallel.sharding == "parameters"
+            if is_divided and layout.everyone.size > 1 and not isinstance(error, ConfigError):
+                raise  # other ranks may wait for this one
+            self._task.log.warning("the verdict shows no answers", exc_info=True)
+            cause = error.what if isinstance(error, TokenmillError) else type(error).__name__
+            return replace(found, remark=f"No answers are shown, since the model cannot sample: {cause}.")
         return replace(found, answers=answers)
 
 

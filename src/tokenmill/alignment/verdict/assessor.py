@@ -144,6 +144,9 @@ class Assessor:
         max_tokens = train.max_tokens or len(train.read([0])[0].prompt)
         max_tokens = min(max_tokens, model.config.learned_positions or max_tokens)
         texts = list_general_examples(self._session.tokenizer, max_tokens)
+        if not texts:
+            remark = "General ability was not checked, since the tokenizer cannot write the English texts."
+            return replace(probes, remark=f"{probes.remark} {remark}".strip())
         return replace(probes, general=score_likelihood(model, texts))
 
     def _has_training_improved(self, records: Sequence[Mapping[str, Any]]) -> bool:

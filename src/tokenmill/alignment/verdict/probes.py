@@ -66,9 +66,18 @@ def score_likelihood(model: ExampleModel, examples: Sequence[Example]) -> Scores
 
 
 def list_general_examples(tokenizer: Tokenizer, max_tokens: int) -> list[Example]:
-    """Return the general texts, cut to a length for which the job has room."""
+    """Return the general texts, cut to a length for which the job has room.
+
+    There are none if the tokenizer cannot write English, as one for proteins or for sums cannot.
+    """
+    try:
+        encoded = tokenizer.encode_batch(GENERAL_TEXTS)
+    except Exception:
+        return []
+    if min(map(len, encoded)) < 2:
+        return []
     limit = max(2, min(max_tokens, _MAX_TEXT_TOKENS))
-    texts = [[*tokenizer.special.prefix, *tokenizer.encode(text)][:limit] for text in GENERAL_TEXTS]
+    texts = [[*tokenizer.special.prefix, *ids][:limit] for ids in encoded]
     return [Example(ids[:1], [Answer(ids[1:])]) for ids in texts]
 
 
