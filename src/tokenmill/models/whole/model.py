@@ -203,7 +203,8 @@ class WholeModel(Transformer):
         for number, block in enumerate(blocks_of(module)):
             if _NUMBER not in vars(block):
                 vars(block)[_NUMBER] = number
-                block.__class__ = _intercepted(type(block))
+                original: Any = type(block)
+                block.__class__ = _intercepted(original)
         if isinstance(self._kind, OwnModule):
             self._keep_initial_values(self._kind)
 

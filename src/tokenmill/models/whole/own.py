@@ -100,8 +100,8 @@ def _check_tensors(kind: OwnModule, module: nn.Module) -> None:
             raise refuse("freezes its embedding or its head", name, f"leave that to the training: {rule}")
         if _has_hooks(value):
             raise refuse("has a hook on a parameter", name, "register the hook on an activation, in forward")
-    for name, value in module.named_buffers():
-        if value.is_meta:
+    for name, buffer in module.named_buffers():
+        if buffer.is_meta:
             raise refuse("makes a buffer from a parameter", name, "make both from the same plain tensor")
 
 
