@@ -89,12 +89,12 @@ def test_the_larger_environment_serves_both(checkout: Path) -> None:
     assert len(installs(checkout)) == 2
 
 
-def test_every_extra_but_four_is_in_the_larger_one(checkout: Path) -> None:
+def test_every_extra_but_five_is_in_the_larger_one(checkout: Path) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     run(checkout, "--all")
     extras = installs(checkout)[0].partition("[")[2].rstrip("]").split(",")
-    # what the tests need of harness and encoders is in dev
-    assert {*extras, "all", "remote", "spacy", "harness", "encoders"} == set(project["optional-dependencies"])
+    in_dev = {"harness", "encoders", "transformers"}  # as far as the tests need them
+    assert {*extras, "all", "remote", "spacy", *in_dev} == set(project["optional-dependencies"])
 
 
 def test_the_pins_satisfy_the_project_and_only_tokenizers_has_an_upper_bound() -> None:

@@ -103,14 +103,22 @@ class Steps:
 
     def _write_recipe(self, name: str, model: str, config: Mapping[str, Any], num_ranks: int = 1) -> Path:
         inputs = {"checkpoint": "model", "tokenizer": "examples.tokenizer", "examples": "examples.examples"}
-        options = {"batch_size": _NUM_EXAMPLES, "num_steps": 1, "learning_rate": _LEARNING_RATE}
+        options: dict[str, Any] = {
+            "batch_size": _NUM_EXAMPLES,
+            "num_steps": 1,
+            "learning_rate": _LEARNING_RATE,
+        }
         options |= {"schedule": "constant", "warmup_share": 0.0, "optimizer": _SGD, "microbatch_tokens": 96}
         rows = {"kind": "conversations", "heldout_share": 0.0}
         jobs = {
             "examples": job_spec(
                 "tokenmill.alignment.prepare.run", {"rows": "rows", "tokenizer": "model"}, rows
             ),
-            "sft": {"entry": "tokenmill.alignment.sft.run", "inputs": inputs, "config": options | config},
+            "sft": {
+                "entry": "tokenmill.alignment.sft.run",
+                "inputs": inputs,
+                "config": {**options, **config},
+            },
             "export": job_spec(_EXPORT, {"checkpoint": "sft.checkpoint", "tokenizer": "examples.tokenizer"}),
         }
         jobs["sft"] |= {"layout": "gang", "resources": {"tasks": num_ranks}}

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.config import Override, format_value
+from tokenmill.config import format_value
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.gangs.logged_steps import read_logged_steps
 from tokenmill.executors.ledger import JobFolder
@@ -233,7 +233,7 @@ def _build_rows(ranked: Sequence[_Copy], metric: str, everyone: Sequence[_Copy])
 
 
 def _parse_value(key: str, text: str) -> Any:
-    """Return the value that a table shows as a text; paths and labels stay texts.
+    """Return the value that a table shows as a text; paths, labels and what is no JSON stay texts.
 
     >>> [_parse_value("jobs.a.config.b", text) for text in ("1", "0.001", "true", "[1, 2]", "ipo", "007")]
     [1, 0.001, True, [1, 2], 'ipo', '007']
@@ -241,7 +241,7 @@ def _parse_value(key: str, text: str) -> Any:
     if key.startswith("inputs."):
         return text
     try:
-        value = Override.parse(f"value={text}").value
+        value = json.loads(text)
         is_same = format_value(value, key) == text
         json.dumps(value, allow_nan=False)  # a report must hold it
     except (TokenmillError, ValueError):

@@ -454,8 +454,8 @@ def changed(folder: Path, **values: Any) -> None:
     ("values", "message"),
     [
         (
-            {"model_type": "bert"},
-            r"unknown family(.|\n)*llama, mistral, qwen2, mixtral, mamba2(.|\n)*got: bert",
+            {"model_type": "llama99"},
+            r"unknown family(.|\n)*docs/model-families\.md(.|\n)*got: llama99",
         ),
         (
             {"hidden_act": "gelu"},
@@ -586,6 +586,7 @@ def test_a_router_keeps_its_bias() -> None:
     buffers = dict(bare.named_buffers())
     assert {name: value.tolist() for name, value in buffers.items()} == {
         "layers.1.mlp.router.bias": [0.0] * 4,
+        "layers.1.mlp.router.losses": [0.0] * 2,
         "layers.1.mlp.counts": [0] * 4,
     }
     bias = torch.tensor([0.1, -0.1, 0.0, 0.2])
