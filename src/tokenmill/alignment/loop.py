@@ -134,6 +134,14 @@ class Offline:
             read, loss = self._objective(self._model, batch)
         metrics, shares = probes.run_by_row(self._model, read, loss)
         if len(read) != len(batch):  # a user's objective whose terms are not those of the rows
+            if self._config.keep_best or self._config.early_stopping_patience:
+                raise ConfigError(
+                    "keep_best and early stopping need an objective with one term for each held-out row",
+                    where=f"job {self._task.job.name}",
+                    expected=f"{len(batch)} examples from the objective",
+                    got=str(len(read)),
+                    fix="leave out keep_best and early_stopping_patience",
+                )
             return metrics | {"examples": len(batch)}
         is_by_token = isinstance(loss, MeanLikelihood)
         weights = [float(each.answers[0].num_scored) if is_by_token else 1.0 for each in batch]

@@ -90,6 +90,24 @@ def test_resume_keeps_checkpoints_and_no_deleted_work_is_returned_to(rows):
     assert "no work on the earlier files" in invoke("resume run --keep-old-inputs", code=1)
 
 
+def test_keeping_old_inputs_undoes_no_edit_before_the_last(rows, tmp_path):
+    second = (
+        "  second: {entry: tokenmill.data.pipeline.run, inputs: {documents: more}, config: {blocks: []}}\n"
+    )
+    (tmp_path / "recipe.yaml").write_text(RECIPE.replace("rows: rows", "rows: rows, more: more.csv") + second)
+    (tmp_path / "more.csv").write_text("text\nold\n")
+    invoke(RUN)
+    old = folders_of("run")["second"].url
+    rows.write_text("text\ntwo\n")
+    invoke(RUN)
+    (tmp_path / "more.csv").write_text("text\nnew\n")
+    for _ in range(2):  # before that edit is followed, and after
+        invoke("resume run --keep-old-inputs")
+        assert (texts(), folders_of("run")["second"].url) == (["two"], old)
+        invoke(RUN)
+        assert folders_of("run")["second"].url != old
+
+
 def test_a_large_input_keeps_its_work(rows, monkeypatch, caplog):
     monkeypatch.setattr("tokenmill.executors.inputs.edits.MAX_SMALL_BYTES", 5)
     invoke(RUN)

@@ -226,8 +226,9 @@ def test_the_command_export_keeps_the_encoder_on_request(publish, tmp_path):
         load_model(f"{folder}#split=train", EngineConfig())
 
 
-def test_a_cache_is_not_used_if_it_would_count_the_padding_token_otherwise(publish):
-    assert HfModel(str(publish("roberta")[0])).config.transformers.cache == ""
+@pytest.mark.parametrize("name", ["roberta", "openai-gpt"])
+def test_no_cache_is_claimed_that_miscounts_the_padding_token_or_is_absent(name, publish):
+    assert HfModel(str(publish(name)[0])).config.transformers.cache == ""
 
 
 def test_lora_leaves_out_layers_that_would_not_learn(publish):

@@ -187,7 +187,8 @@ def _build_problem(row: Row, config: ConversationsConfig, task: str, place: str)
 def _find_value(columns: Row, solution: str, config: ConversationsConfig) -> str:
     """Return what a checker accepts: the column ``answer`` as in reinforcement learning, or the solution."""
     given = next((value for name, value in columns.items() if name.lower() == "answer"), None)
-    if "completion" not in config.columns and isinstance(given, str | int | float) and str(given).strip():
+    is_replaced = "completion" in config.columns and "answer" not in config.columns
+    if not is_replaced and isinstance(given, str | int | float) and str(given).strip():
         solution = final_answer(str(given)).strip()
     accepted = read_accepted(config.judge, solution)
     if accepted is None:

@@ -70,13 +70,14 @@ def follow_edits(
     first = dict(record.get("first_contents", {}))
     earlier = dict(record.get("earlier_contents", {}))
     verified: list[str] = []
-    for key, (name, paths) in _find_local_inputs(recipe).items():
-        digest = _digest_content(paths, run_url)
+    inputs = _find_local_inputs(recipe)
+    digests = {key: _digest_content(paths, run_url) for key, (_, paths) in inputs.items()}
+    if keeps_old:
+        recipe, earlier = _undo_last_edits(recipe, run_url, digests, first, earlier)
+    replaced: dict[str, str] = {}
+    for key, (name, paths) in inputs.items():
+        digest = digests[key]
         before = recipe.edits.get(key, first.get(key))
-        if keeps_old and key in earlier and digest == before:  # an earlier command has followed the edit
-            recipe = _with_content(recipe, key, earlier[key], first)
-            _refuse_missing_work(recipe, name, paths, run_url)
-            before = earlier.pop(key)
         if not digest or before == _LARGE:
             continue
         readers = _find_readers(run_url, paths) if digest != before else []
@@ -96,12 +97,35 @@ def follow_edits(
             _refuse_lost_work(name, paths, run_dir)
         if readers:
             first.setdefault(key, _UNKNOWN)
-            earlier[key] = before or _UNKNOWN
+            replaced[key] = before or _UNKNOWN
             report(_describe_edit(name, paths, run_dir))
         else:
             first[key] = digest
         recipe = _with_content(recipe, key, digest, first)
-    return replace(recipe, contents=InputContents(first=first, earlier=earlier, verified=tuple(verified)))
+    contents = InputContents(first=first, earlier=replaced or earlier, verified=tuple(verified))
+    return replace(recipe, contents=contents)
+
+
+def _undo_last_edits(
+    recipe: Recipe,
+    run_url: str,
+    digests: Mapping[str, str],
+    first: Mapping[str, str],
+    earlier: dict[str, str],
+) -> tuple[Recipe, dict[str, str]]:
+    """Return the recipe from before the edits that a command last followed, and the edits left to undo.
+
+    If an input has been edited since, the user means that edit, and nothing is undone.
+    """
+    for key, digest in digests.items():
+        if digest and recipe.edits.get(key, first.get(key)) not in (None, _LARGE, digest):
+            return recipe, earlier
+    inputs = {key: each for key, each in _find_local_inputs(recipe).items() if key in earlier}
+    for key in inputs:
+        recipe = _with_content(recipe, key, earlier[key], first)
+    for name, paths in inputs.values():
+        _refuse_missing_work(recipe, name, paths, run_url)
+    return recipe, {}
 
 
 def _with_content(recipe: Recipe, key: str, digest: str, first: Mapping[str, str]) -> Recipe:

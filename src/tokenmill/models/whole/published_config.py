@@ -247,8 +247,12 @@ def _choose_decoding(config: TransformerConfig, kind: TransformersModel, ids: Te
     for cache in ("counts", "takes_positions"):
         cached = replace(config, transformers=replace(kind, cache=cache))
         with contextlib.suppress(TokenmillError):
-            _start_trial(cached).check_state(_find_padding_id(own.module, config.vocab_size))
-            return cached
+            trial = _start_trial(cached)
+            trial.check_state(_find_padding_id(own.module, config.vocab_size))
+            state: dict[str, Any] = {}
+            trial.run(ids, state=state)
+            if state["cache"].arguments:  # some families return none, and so read the whole sequence again
+                return cached
     return config
 
 
