@@ -7,7 +7,7 @@ on a scratch copy finds out what the state consists of, and tensors for it are a
 import copy
 import functools
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -38,6 +38,21 @@ _SHARED = "shared_state"
 _NUMBERS: dict[type[Any], torch.dtype] = {bool: torch.int64, int: torch.int64, float: torch.float64}
 
 
+def construct(
+    config: OptimizerConfig, parameters: Sequence[Tensor], *, peak_rate: float = DEFAULT_PEAK_RATE
+) -> torch.optim.Optimizer:
+    """Return the optimizer that a config names, as a script in plain torch would make it."""
+    cls = find_optimizer(config.kind)
+    scheduled = {"lr": peak_rate, "weight_decay": config.weight_decay}
+    options = {key: value for key, value in scheduled.items() if key in options_of(cls)}
+    own = copy.deepcopy(checked_options(config.kind, config.options or {}))
+    groups: Any = parameters
+    if config.group_options is not None:
+        groups = [{"params": parameters, **copy.deepcopy(config.group_options)}]
+    optimizer: torch.optim.Optimizer = cls(groups, **options, **own)
+    return optimizer
+
+
 class ParameterUpdate:
     """Updates a parameter, or its rows. Exceptions of the optimizer's class propagate.
 
@@ -55,7 +70,6 @@ class ParameterUpdate:
         self._config = config
         self._class = find_optimizer(config.kind)
         self._arguments = set(options_of(self._class))
-        self._options = checked_options(config.kind, config.options or {})
         self.peak_rate = DEFAULT_PEAK_RATE
         # Equal weights are a special case to some classes, which then make other state.
         ramp = torch.linspace(1, 2, like.numel(), dtype=like.dtype, device=like.device).view(like.shape)
@@ -125,12 +139,7 @@ class ParameterUpdate:
         self._is_fresh = False
 
     def _construct(self) -> None:
-        scheduled = {"lr": self.peak_rate, "weight_decay": self._config.weight_decay}
-        options = {key: value for key, value in scheduled.items() if key in self._arguments}
-        parameters: list[Any] = [self._parameter]
-        if self._config.group_options is not None:
-            parameters = [{"params": parameters, **copy.deepcopy(self._config.group_options)}]
-        self._optimizer: Any = self._class(parameters, **options, **copy.deepcopy(self._options))
+        self._optimizer: Any = construct(self._config, [self._parameter], peak_rate=self.peak_rate)
         if has_modes(self._class):
             self._optimizer.train()
         group = self._optimizer.param_groups[0]
