@@ -120,6 +120,7 @@ def test_bfloat16_has_no_mismatch_either(small, tmp_path):
 
 def test_a_stop_saves_and_the_next_attempt_ends_alike(small, tmp_path):
     config = METHODS["reinforce"][2] | {"batch_size": 8, "num_steps": 3, "learning_rate": 0.01}
+    config |= {"heldout_points": 0}  # as in trained()
     task = replace(
         task_of(tmp_path / "a", small["prompts"]), stop_requested=iter([False, False, True]).__next__
     )

@@ -17,7 +17,7 @@ from tokenmill.api.used_weights import choose_run_dir, print_origin
 from tokenmill.config import Override, Place, Values, parse_overrides, parse_yaml, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import scorecard
-from tokenmill.evaluation.evaluate_config import MAX_REFUSED_SHARE
+from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
 from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.inputs.model_names import hub_name, path_or_hub

@@ -7,6 +7,7 @@ from typing import Any
 from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
+from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.core_items import check_core_model
 from tokenmill.evaluation.tasks.suites import PromptingConfig
@@ -16,8 +17,6 @@ from tokenmill.tokens.chat.messages import template_options
 from tokenmill.values import added, check_range
 
 __all__ = ["DetailsMergeConfig", "EvaluateConfig", "GenerativeConfig"]
-
-MAX_REFUSED_SHARE = 0.05
 
 
 @dataclass(frozen=True, kw_only=True)

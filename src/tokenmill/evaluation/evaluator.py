@@ -9,13 +9,14 @@ from typing import Any, TypeVar
 from tokenmill import __version__
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.backend import ModelBackend, Question, open_backend
-from tokenmill.evaluation.evaluate_config import MAX_REFUSED_SHARE, EvaluateConfig
+from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.grading.answers import ONLY_REASONING, PYTHON, TIMEOUT, check_judge
 from tokenmill.evaluation.grading.diagnosis import check_refusals
 from tokenmill.evaluation.grading.replies import opened_reasoning
 from tokenmill.evaluation.grading.sandbox import Sandbox
 from tokenmill.evaluation.headers import dump_journal_key
 from tokenmill.evaluation.journal import Journal
+from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import DETAILS_VERSION, duplicate_item_error
 from tokenmill.evaluation.scoring import HeldoutText, question_ids

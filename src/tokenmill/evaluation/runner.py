@@ -13,9 +13,10 @@ from collections.abc import Sequence
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.evaluation.analysis.tracking import track_results
-from tokenmill.evaluation.evaluate_config import MAX_REFUSED_SHARE, DetailsMergeConfig, EvaluateConfig
+from tokenmill.evaluation.evaluate_config import DetailsMergeConfig, EvaluateConfig
 from tokenmill.evaluation.grading.diagnosis import check_refusals
 from tokenmill.evaluation.headers import merge_headers
+from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details, report, summarise
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS

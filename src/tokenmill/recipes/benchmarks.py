@@ -17,12 +17,13 @@ from typing import Any
 from tokenmill import config, storage
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError, MissingExtraError
-from tokenmill.evaluation.evaluate_config import MAX_REFUSED_SHARE, EvaluateConfig
+from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.evaluation.harness.catalog import PREFIX, task_names
 from tokenmill.evaluation.harness.config import HarnessConfig
 from tokenmill.evaluation.harness.jobs import harness_jobs
 from tokenmill.evaluation.harness.prepare import write_requests
+from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.items import REWARD, whole_file
 from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.errors import ConfigError
-from tokenmill.evaluation.evaluate_config import MAX_REFUSED_SHARE
 from tokenmill.evaluation.grading.sandbox import IsolationChoice
+from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.values import added, check_range
 
 __all__ = ["COMMAND", "RANKING_JOB", "BenchmarkedModel", "BenchmarksConfig", "job_name"]

@@ -9,7 +9,7 @@ from tokenmill import config, storage
 from tokenmill.errors import FixScope, MissingExtraError, TokenmillError
 from tokenmill.executors.graph import Node, lay_out
 from tokenmill.executors.inputs.listing import needs_pin
-from tokenmill.executors.job import Piece, Recipe, Shard, Task
+from tokenmill.executors.job import Job, Piece, Recipe, Shard, Task
 from tokenmill.executors.ledger import input_files
 from tokenmill.executors.plan import InputFile
 from tokenmill.executors.ports import role_of_entry
@@ -17,7 +17,6 @@ from tokenmill.executors.record.files import has_manifest
 
 __all__: list[str] = []
 
-_ENTRY = "tokenmill.alignment.prepare.run"
 _MAX_BYTES = 2_000_000
 """Rows of up to so many bytes are all checked. Of more, the beginning is."""
 _MAX_FILES = 8
@@ -28,19 +27,26 @@ _SAMPLE_BROKEN_SHARE = 0.5
 
 def check_rows(recipe: Recipe, run_dir: str) -> None:
     """Raise the error that a job would have for its local rows, if it still waits for a model's import."""
-    if all(job.entry != _ENTRY for job in recipe.jobs):
+    if not any(map(_makes_examples, recipe.jobs)):
         return
     run_url = storage.absolute(run_dir)
     nodes = lay_out(recipe, run_url)
     for node in nodes.values():
         importer = nodes.get(node.job.inputs.get("tokenizer", "").partition(".")[0])
-        if node.job.entry != _ENTRY or importer is None or has_manifest(importer.folder.url):
+        if not _makes_examples(node.job) or importer is None or has_manifest(importer.folder.url):
             continue
         paths = node.sources["rows"].paths if "rows" in node.sources else ()
         is_import = role_of_entry(importer.job.entry).name == "import"
         if is_import and paths and not any(map(needs_pin, paths)):
             with contextlib.suppress(MissingExtraError):  # a login node may lack the packages of the tasks
                 _check_job(node, importer, run_url)
+
+
+def _makes_examples(job: Job) -> bool:
+    """Return whether a job reads rows with tokenmill's own code; a user's entry may have other options."""
+    if "rows" not in job.inputs or not job.entry.startswith("tokenmill."):
+        return False
+    return role_of_entry(job.entry).name == "examples"
 
 
 def _check_job(node: Node, importer: Node, run_url: str) -> None:

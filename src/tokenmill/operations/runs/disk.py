@@ -20,6 +20,7 @@ from tokenmill.executors.changes import changed_inputs
 from tokenmill.executors.inputs.listing import list_input, needs_pin
 from tokenmill.executors.job import Job
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.quota.release import references_of
 from tokenmill.executors.quota.removal import JOB_FILE, Remover
 from tokenmill.executors.record.files import has_manifest, is_job
@@ -28,7 +29,6 @@ from tokenmill.object_store.names import JOB_YAML, MANIFEST_JSON, RUN_JSON
 
 __all__: list[str] = []
 
-_IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"
 _RECORD_FOLDERS = (
     *(
         "attempts",
@@ -105,7 +105,7 @@ def with_released_imports(jobs: Iterable[Job], run_url: str) -> tuple[Job, ...]:
     folders = folders_of(run_url)
     models = [name for name, folder in folders.items() if _has_port(folder, "checkpoint")]
     # The last checkpoint is the run's model, and an unmerged adapter is of no use without its base.
-    imports = [name for name in models[:-1] if folders[name].job.entry == _IMPORT]
+    imports = [name for name in models[:-1] if _is_import(folders[name].job)]
     needed = _find_read_by_others(run_url) if imports else set()
     for folder in folders.values() if imports else ():
         if _has_port(folder, "adapter") and not _has_port(folder, "checkpoint"):
@@ -177,3 +177,10 @@ def remove_job(folder: JobFolder) -> None:
         for name in ("done", "progress", "data"):
             remover.remove_tree(name)
         remover.remove_tree()
+
+
+def _is_import(job: Job) -> bool:
+    """Return whether a job is tokenmill's import of a model; a user's entry is not loaded to find out."""
+    if "model" not in job.inputs or not job.entry.startswith("tokenmill."):
+        return False
+    return role_of_entry(job.entry).name == "import"
