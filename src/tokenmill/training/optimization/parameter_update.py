@@ -139,9 +139,10 @@ class ParameterUpdate:
         self._is_fresh = False
 
     def _construct(self) -> None:
-        self._optimizer: Any = construct(self._config, [self._parameter], peak_rate=self.peak_rate)
+        optimizer: Any = construct(self._config, [self._parameter], peak_rate=self.peak_rate)
         if has_modes(self._class):
-            self._optimizer.train()
+            optimizer.train()
+        self._optimizer: Any = optimizer
         group = self._optimizer.param_groups[0]
         self._other_keys = {"params", "lr", *(key for key in group if not _holds_tensor(group[key]))}
         self._initial_group = copy.deepcopy({key: each for key, each in group.items() if _is_plain(each)})
