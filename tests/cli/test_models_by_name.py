@@ -109,6 +109,7 @@ def run(hub, files, waits, tmp_path, monkeypatch):
     return invoke
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["team/small", "hf://team/small", "https://huggingface.co/team/small"])
 def test_a_recipe_takes_the_implementation_after_any_form_of_a_name(name, run, hub, files):
     hub.commit("team/small", files)

@@ -1,19 +1,19 @@
 """Markdown for the cards of data sets and models: users' text, and the front matter."""
 
+import json
 import re
 from collections.abc import Mapping
 from typing import Any
 
-import yaml
-
 from tokenmill.html import units
-from tokenmill.yaml_limits import check_yaml_limits
 
 __all__: list[str] = []
 
 _MARKUP = re.compile(r"[\\`*\[\]<>|&~$#]|(?<![^\W_])_|_(?![^\W_])|^[-+=]")
 _FRONT_MATTER = re.compile(r"\s*---\r?\n(.*?)\n---", re.DOTALL)
 _LIST_NUMBER = re.compile(r"^\d+(?=[.)](?: |$))")
+_PLAIN = re.compile(r"(?!(?:y|n|yes|no|on|off|true|false|null)$)[a-z][a-z0-9_./-]*", re.IGNORECASE | re.ASCII)
+"""Texts that YAML reads as texts without quotes."""
 
 
 def escape_markdown(text: str) -> str:
@@ -24,11 +24,28 @@ def escape_markdown(text: str) -> str:
 
 def write_front_matter(values: Mapping[str, Any]) -> str:
     """Return the lines that begin a card with its metadata."""
-    return f"---\n{yaml.safe_dump(dict(values), sort_keys=False, allow_unicode=True)}---"
+    lines = []  # written by hand, since a task need not have PyYAML
+    for key, value in values.items():
+        if isinstance(value, list):
+            lines += [f"{key}:", *(f"- {_format_scalar(each)}" for each in value)]
+        else:
+            lines.append(f"{key}: {_format_scalar(value)}")
+    return "\n".join(["---", *lines, "---"])
+
+
+def _format_scalar(value: Any) -> str:
+    """Return a name as it is, and anything else as JSON, which is YAML too."""
+    if isinstance(value, str) and _PLAIN.fullmatch(value):
+        return value
+    return json.dumps(value)
 
 
 def read_front_matter(card: str) -> Mapping[str, Any]:
     """Return a card's metadata; none if they are missing or damaged."""
+    import yaml  # deferred: a task need not have a parser for YAML
+
+    from tokenmill.yaml_limits import check_yaml_limits
+
     match = _FRONT_MATTER.match(card)
     if match is None:
         return {}

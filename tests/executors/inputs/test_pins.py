@@ -57,6 +57,8 @@ def test_a_token_that_expires_is_named_and_resume_continues(hub, tmp_path, monke
     ("is_remote", "new"), [(True, range(200, 260)), (True, range(200, 210)), (False, range(200, 300))]
 )
 def test_a_file_that_changes_under_the_run_is_read_in_one_version(web, tmp_path, monkeypatch, is_remote, new):
+    # A small local input is read anew as a whole after an edit; see test_edits.py.
+    monkeypatch.setattr("tokenmill.executors.inputs.edits.MAX_SMALL_BYTES", 5)
     first, second = web.root / "0.jsonl", web.root / "1.jsonl"
     first.write_bytes(lines(range(100, 140)))
     second.write_bytes(lines(range(140, 200)))

@@ -16,7 +16,6 @@ from tokenmill.checkpoint_index import ORIGIN_KEY, State
 from tokenmill.errors import TokenmillError
 from tokenmill.html.markdown import escape_markdown, read_front_matter, write_front_matter
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.object_store import hub
 
 __all__: list[str] = []
 
@@ -90,12 +89,16 @@ def _read_licence(name: str, revision: str) -> dict[str, str]:
     """Return the licence's keys in the card of a base model that is on this machine; no request is sent."""
     card = b""
     is_on_hub = bool(_HUB_NAME.fullmatch(name))
-    with contextlib.suppress(TokenmillError):  # the card then says that it is not known
+    front: Mapping[str, Any] = {}
+    # A task may lack fsspec and PyYAML. The card then says that the licence is not known.
+    with contextlib.suppress(TokenmillError, ModuleNotFoundError):
+        from tokenmill.object_store import hub
+
         if is_on_hub and (path := hub.cached_file(f"hf://{name}@{revision or 'main'}/README.md")):
             card = storage.read_bytes(path)
         elif PurePath(name).is_absolute():
             card = storage.read_bytes(storage.join(name, "README.md"))
-    front = read_front_matter(card.decode("utf-8-sig", errors="replace"))
+        front = read_front_matter(card.decode("utf-8-sig", errors="replace"))
     keys = ("license", "license_name", "license_link")
     licence = {key: front[key] for key in keys if isinstance(front.get(key), str)}
     link = licence.get("license_link", "")
