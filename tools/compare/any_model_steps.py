@@ -42,6 +42,8 @@ MAX_SHARE = 0.02
 """Of the distance by which a training moved the model."""
 MAX_BFLOAT16_NATS = 0.05
 """Difference of the mean loss in bfloat16."""
+MAX_BFLOAT16_SHARE = 0.5
+"""Of the distance by which float32 moves the weights. A training without any update is off by 1."""
 _LEARNING_RATE = 0.02
 _SGD = {"kind": "torch.optim.SGD", "weight_decay": 0.0}
 _EXPORT = "tokenmill.training.checkpointing.pretrained.run_export"
@@ -55,6 +57,13 @@ def _score(model: Any, ids: Sequence[int]) -> Any:
 
 def _distance(first: Any, second: Any) -> float:
     return float((first - second).abs().max())
+
+
+def _distance_of_weights(first: Any, second: Any) -> float:
+    theirs = dict(second.named_parameters())
+    with torch.no_grad():
+        norms = [(value - theirs[name]).norm() for name, value in first.named_parameters()]
+    return float(torch.stack(norms).norm())
 
 
 def _load(folder: Path) -> Any:
@@ -265,18 +274,21 @@ class Steps:
         return self._require_trained(adapted, _load(run / "latest/export/model"))
 
     def round(self) -> str:
-        """Two steps in bfloat16 have nearly the losses of float32, and the model decodes."""
+        """Two steps in bfloat16 have nearly the losses and the updates of float32, and the model decodes."""
         rate = _LEARNING_RATE / 10  # small random models with linear attention amplify the rounding of a step
         run = self._run(
             "bfloat16", str(self._published), {"num_steps": 2, "dtype": "bfloat16", "learning_rate": rate}
         )
-        pairs = zip(_read_losses(run), self._train_plainly(run, 2, rate)[1], strict=True)
-        gap = max(abs(ours - theirs) for ours, theirs in pairs)
+        expected, losses = self._train_plainly(run, 2, rate)
+        gap = max(abs(ours - theirs) for ours, theirs in zip(_read_losses(run), losses, strict=True))
         require(gap <= MAX_BFLOAT16_NATS, f"the losses differ by {gap:.1e}")
+        error = _distance_of_weights(_load(run / "latest/export/model"), expected)
+        share = error / _distance_of_weights(self._model, expected)
+        require(share <= MAX_BFLOAT16_SHARE, f"the weights are off by {share:.2f} of their change")
         engine = load_model(f"{run}:sft.checkpoint", EngineConfig(device="cpu", dtype="bfloat16")).engine
         prompt = Prompt(name="text", ids=tuple(self._material.ids[:6]))
         engine.generate([prompt], max_new_tokens=3, sampling=SamplingConfig(temperature=0))
-        return f"{gap:.1e} nats"
+        return f"{gap:.1e} nats, weights off by {share:.2f} of their change"
 
 
 STEPS = {
