@@ -5,6 +5,7 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+import openpyxl
 import pytest
 from chat_models import TEMPLATES
 from typer.testing import CliRunner
@@ -19,6 +20,7 @@ from tokenmill.evaluation.grading.answers import judge
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.evaluation.tasks.manager import TaskManager
+from tokenmill.evaluation.tasks.own_files import sort_task_files
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -158,6 +160,37 @@ def test_a_served_model_on_a_csv_with_one_refused_prompt(server, caplog):
     assert (path, key, body["model"]) == ("/v1/chat/completions", "Bearer sk-0123456789abcdef", "team/theirs")
     assert [message["role"] for message in body["messages"]] == ["system", "user"]
     assert not any(b"sk-0123" in file.read_bytes() for file in Path("runs").rglob("*") if file.is_file())
+
+
+def write_workbook(name, **sheets):
+    book = openpyxl.Workbook()
+    for title, rows in sheets.items():
+        sheet = book.create_sheet(title)
+        for row in rows:
+            sheet.append(row)
+    book.save(name)
+
+
+def test_another_encoding_and_several_sheets_are_refused_until_they_are_named(server):
+    Path("latin.csv").write_bytes("question,answer\nCafé déjà prêt?,Seven\n".encode("cp1252"))
+    write_workbook("two.xlsx", notes=[["x"]], rows=[["question", "answer"], ["Why?", "Seven"]])
+    with pytest.raises(InputError, match=r"(?s)not UTF-8.*--encoding "):
+        evaluate(server, "latin.csv", limit=1)
+    with pytest.raises(InputError, match=r"(?s)several sheets.*'rows'.*--sheet NAME"):
+        evaluate(server, "two.xlsx")
+    evaluate(server, "latin.csv", "two.xlsx", encoding="cp1252", sheet="rows")
+    assert {body["messages"][0]["content"] for _, _, body in server.requests} == {"Café déjà prêt?", "Why?"}
+
+
+def test_a_definition_takes_a_workbook_beside_it_but_no_backup(tmp_path):
+    (tmp_path / "my-sevens.yaml").write_text(TASK + 'answers: ["{{ number }}"]\n')
+    write_workbook(tmp_path / "my-sevens.xlsx", rows=[["number"], [7]])
+    for name in ("my-sevens.jsonl.bak", "my-sevens.old.csv"):
+        (tmp_path / name).touch()
+    files = sort_task_files([str(tmp_path / "my-sevens.yaml")])
+    assert files.items == [str(tmp_path / "my-sevens.xlsx")]
+    manager = TaskManager("", files.formats, {}, [whole_file(files.definitions[0])], ())
+    assert [problem.query for problem in manager.read(whole_file(files.items[0]))] == ["Say 7."]
 
 
 def test_earlier_calls_and_tools_reach_the_server_in_openais_form(server):

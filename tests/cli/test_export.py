@@ -101,15 +101,12 @@ def test_commands_name_the_job_and_warn_of_a_base_model(made, tmp_path):
     assert f"--set inputs.adapter={made}/lora:sft.adapter" in generate(made / "lora", "--quiet")
     shutil.copytree(made / "full", tmp_path / "run", symlinks=True)
     next(tmp_path.glob("run/jobs/sft-*/manifest.json")).unlink()
-    warning = (
-        "warning: the run is not finished (not complete: sft), and the weights are those of the job import"
-    )
     assert "only the untrained model" in invoke("generate", tmp_path / "run", "the", code=1)
     assert "warning" not in generate(f"{tmp_path}/run:import-model.checkpoint")
     item = {"id": "1", "task": "letters", "query": "the", "choices": ["a", "b"], "gold": 1}
     write_rows(tmp_path / "items.jsonl", [item])
     options = ["--tasks", tmp_path / "items.jsonl", "--run-dir", tmp_path / "scores", "--executor", "local"]
-    assert warning in invoke("evaluate", tmp_path / "run", *options, "--dry-run")
+    assert "only the untrained model" in invoke("evaluate", tmp_path / "run", *options, "--dry-run", code=1)
 
 
 def test_an_adapter_comes_with_its_tokenizer(made, tmp_path):

@@ -41,6 +41,8 @@ class EvaluateKeywords(DriverKeywords, total=False):
     tasks: PathLike | Sequence[PathLike]
     judge: str
     columns: Mapping[str, str]
+    encoding: str
+    sheet: str
     endpoint: str
     api_key_file: PathLike
     max_refused_share: float

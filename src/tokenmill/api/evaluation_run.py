@@ -58,8 +58,13 @@ class BenchmarkOptions:
         str, _option("--judge", "Checker of your rows, such as number; or a reward, MODULE.FUNCTION.", "NAME")
     ] = ""
     columns: Annotated[
-        str, _option("--columns", "Of your rows, such as {prompt: task, completion: result}.", "JSON")
+        str,
+        _option(
+            "--columns", "Column names in your rows, such as {prompt: task, completion: result}.", "JSON"
+        ),
     ] = ""
+    encoding: Annotated[str, _option("--encoding", "Encoding of your rows, such as cp1252.", "NAME")] = ""
+    sheet: Annotated[str, _option("--sheet", "Sheet of the workbook that has your rows.", "NAME")] = ""
     skip: Annotated[list[str] | None, _option("--skip", "Benchmarks of the suite to leave out.", "A,B")] = (
         None
     )
@@ -70,7 +75,12 @@ class BenchmarkOptions:
         typer.Option("--chat/--no-chat", help="Apply the chat template; by default as the suite does."),
     ] = None
     chat_template_kwargs: Annotated[
-        str, _option("--chat-template-kwargs", 'Of the template, such as {"enable_thinking": false}.', "JSON")
+        str,
+        _option(
+            "--chat-template-kwargs",
+            'Options of the chat template, such as {"enable_thinking": false}.',
+            "JSON",
+        ),
     ] = ""
     max_new_tokens: Annotated[int, _option("--max-new-tokens", "Limit of an answer with its reasoning.")] = 0
     samples: Annotated[int, _option("--samples", "Samples per problem: their mean, and pass@N.")] = 0
@@ -79,7 +89,10 @@ class BenchmarkOptions:
         bool, typer.Option("--allow-code", help="Run generated programs, in the sandbox.")
     ] = False
     isolation: Annotated[
-        str, _option("--isolation", "Of the sandbox; confined refuses nodes that cannot confine.", "NAME")
+        str,
+        _option(
+            "--isolation", "Isolation of the sandbox; confined refuses nodes that cannot confine.", "NAME"
+        ),
     ] = "best"
     lengths: Annotated[list[str] | None, _option("--lengths", "Context lengths of RULER.", "N,N")] = None
     context: Annotated[int, _option("--context", "Context length; by default that of the training.")] = 0
@@ -92,7 +105,11 @@ class BenchmarkOptions:
     shards: Annotated[int, _option("--shards", "Shards per model; by default up to 8.")] = 0
     max_refused_share: Annotated[
         float,
-        _option("--max-refused-share", f"Of prompts, by an endpoint. Default: {MAX_REFUSED_SHARE}.", "SHARE"),
+        _option(
+            "--max-refused-share",
+            f"Share of the prompts that an endpoint may refuse. Default: {MAX_REFUSED_SHARE}.",
+            "SHARE",
+        ),
     ] = MAX_REFUSED_SHARE
 
     def section(self) -> dict[str, Any]:
@@ -282,7 +299,7 @@ def _locate(place: str, tokenizer: str, *, is_dry_run: bool) -> tuple[str, str]:
     run, colon, _ = place.rpartition(":")
     run = run if colon and _is_run(run) else place
     if _is_run(run):
-        checkpoint = place if run != place else _last(run, "checkpoint", "tokenmill status " + run)
+        checkpoint = place if run != place else _find_model(run)
         if not tokenizer:
             tokenizer = _last(find_run_with_tokenizer(run), "tokenizer", "name it: --tokenizer PATH")
         return checkpoint, tokenizer
@@ -312,6 +329,23 @@ def _find_origin(place: str, weights: str) -> WeightsOrigin:
 
 def _is_run(path: str) -> bool:
     return is_run(storage.absolute(path))
+
+
+def _find_model(run: str) -> str:
+    """Return a run's last model, or the newest checkpoint of an unfinished training that follows it."""
+    result = _last(run, "checkpoint", f"tokenmill status {run}")
+    last = result.rpartition(":")[2].partition(".")[0]
+    folders = folders_of(storage.absolute(run))
+    later = list(folders.values())[list(folders).index(last) + 1 :]
+    if all(folder.manifest() is not None for folder in later):
+        return result
+    # These need torch, which a login node may lack.
+    from tokenmill.inference.loading import folder_of
+    from tokenmill.inference.newest_checkpoint import find_newest_checkpoint
+
+    if find_newest_checkpoint(storage.absolute(run), run, "", last):
+        return folder_of(run, "checkpoint")  # which also refuses a sweep
+    return result
 
 
 def _last(run: str, port: str, fix: str) -> str:

@@ -226,7 +226,10 @@ class Benchmarking:
             writing["max_refused_share"] = options.max_refused_share
         if options.columns:
             conversations["columns"] = options.columns
-        if options.chat is False and self._files.has_conversations(options.columns):
+        reader = {key: getattr(options, key) for key in ("encoding", "sheet") if getattr(options, key)}
+        if reader:
+            conversations["reader"] = reader
+        if options.chat is False and self._files.has_conversations(options.columns, reader):
             conversations["as_chat"] = False
         values = {"suite": options.suite, "max_items": options.limit, "as_chat": self._is_chat}
         asks = {} if options.shots is None else {OTHERS: {"num_shots": options.shots}}

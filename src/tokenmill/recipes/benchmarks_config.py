@@ -47,6 +47,10 @@ class BenchmarksConfig:
     defined tasks that have ``judge: reward``. Empty: exact match, and the overlap of words."""
     columns: Mapping[str, str] | None = added(None)
     """Usual name of a column -> its name in files of conversations, as in ``{prompt: task.text}``."""
+    encoding: str = added("")
+    """Encoding of files of conversations that are not Unicode, such as ``cp1252``."""
+    sheet: str = added("")
+    """Sheet of a workbook of conversations; empty: the only visible one that has values."""
     max_refused_share: float = added(MAX_REFUSED_SHARE)
     """Share of the prompts that an endpoint may refuse; each counts as an empty answer."""
     skip: tuple[str, ...] = ()

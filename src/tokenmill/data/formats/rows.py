@@ -1,4 +1,4 @@
-"""Rows of Parquet, Arrow and CSV files as they are, for readers that want records rather than documents."""
+"""Rows of Parquet, Arrow, CSV and Excel files as they are, for readers that want no documents."""
 
 import re
 from collections.abc import Iterator
@@ -9,12 +9,15 @@ from tokenmill.data.document import Document
 from tokenmill.data.formats.columns import object_of, read_arrow, read_parquet
 from tokenmill.data.formats.csv import read_csv
 from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
+from tokenmill.data.formats.xlsx import SHEET_FIX, read_xlsx
 from tokenmill.errors import InputError
 from tokenmill.executors.job import Piece
 
 __all__ = ["is_table", "table_rows"]
 
-_TABLE = re.compile(r"\.(?:(parquet)|(arrow|feather|ipc)|[ct]sv(?:\.(?:gz|zst|bz2|xz))?)$")
+_TABLE = re.compile(r"\.(?:(parquet)|(arrow|feather|ipc)|(xlsx)|[ct]sv(?:\.(?:gz|zst|bz2|xz))?)$")
+_READERS = (read_csv, read_parquet, read_arrow, read_xlsx)
+"""By the group of ``_TABLE`` that matches."""
 
 
 class _RowContext(ReadContext):
@@ -29,7 +32,7 @@ def _match(name: str) -> re.Match[str] | None:
 
 
 def is_table(name: str) -> bool:
-    """Whether a file is Parquet, Arrow, CSV or TSV, by its name.
+    """Whether a file is Parquet, Arrow, CSV, TSV or an Excel workbook, by its name.
 
     >>> is_table("test-00000-of-00001.parquet"), is_table("dev.csv.gz"), is_table("dev.jsonl")
     (True, True, False)
@@ -47,10 +50,14 @@ def table_rows(piece: Piece) -> Iterator[tuple[int, dict[str, Any]]]:
         MissingExtraError: pyarrow is needed and not installed.
     """
     match, account = _match(piece.name), Account(on_broken=_raise_broken)
-    read = read_parquet if match and match[1] else read_arrow if match and match[2] else read_csv
+    read = _READERS[match.lastindex or 0] if match else read_csv
     source = _RowContext(piece=piece, config=ReaderConfig(text_key=""), account=account)
-    with storage.open_input(piece.url) as file:
-        rows = [(document.position, document.metadata) for document in read(file, source)]
+    try:
+        with storage.open_input(piece.url) as file:
+            rows = [(document.position, document.metadata) for document in read(file, source)]
+    except InputError as error:
+        error.fill(SHEET_FIX, "hide the other sheets, or save this one as CSV")
+        raise
     if account.noted:
         raise InputError(
             "a text is not UTF-8",
@@ -58,7 +65,7 @@ def table_rows(piece: Piece) -> Iterator[tuple[int, dict[str, Any]]]:
             got=", ".join(account.noted),
             fix="save the file as UTF-8",
         )
-    if read is read_csv:
+    if read in (read_csv, read_xlsx):
         _parse_nested([row for _, row in rows])
     yield from rows
 

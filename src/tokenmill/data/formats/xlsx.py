@@ -20,6 +20,7 @@ from tokenmill.native import optional
 
 __all__: list[str] = []
 
+SHEET_FIX = "--set jobs.JOB.config.reader.sheet=NAME"
 _DAMAGE = (zipfile.BadZipFile, zlib.error, EOFError, LookupError, SyntaxError, TypeError, ValueError)
 """openpyxl has no error of its own for a damaged workbook."""
 _ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f])_")
@@ -92,7 +93,7 @@ def _choose_sheet(workbook: Any, source: ReadContext) -> str:
         where=source.piece.url,
         expected=f"one of {', '.join(map(repr, names))}",
         got=repr(wanted) if wanted else "no choice",
-        fix="--set jobs.JOB.config.reader.sheet=NAME",
+        fix=SHEET_FIX,
     )
 
 

@@ -27,7 +27,7 @@ def call_reward(
         answers: further arguments, such as ``completions``.
         texts: the answers, for messages.
         error_type: raised if the function raises, or gives no numbers.
-        resumed: the work that goes on once the function is fixed, such as ``training``.
+        resumed: the work that continues once the function is fixed, such as ``training``.
     """
     names = {name for row in rows for name in row}
     arguments = {name: [row.get(name) for row in rows] for name in names}

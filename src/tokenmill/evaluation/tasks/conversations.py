@@ -15,6 +15,7 @@ from typing import Any
 
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.formats.reading import Account, ReaderConfig
+from tokenmill.data.formats.xlsx import SHEET_FIX
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.evaluation.grading.answers import PYTHON, read_accepted
 from tokenmill.evaluation.tasks.items import REPLY, REWARD, Problem, check_item
@@ -34,7 +35,7 @@ _KNOWN_UNUSED = ("column answer", "column rejected", "column label", "column id"
 _SUFFIXES = re.compile(r"(\.\w+)?\.(gz|zstd?|bz2|xz|lz4)$|\.\w+$")
 _MAX_UNUSED_NAMES = 10
 _NUM_PROBED = 20
-"""Rows that tell the format of a file; its first ones may be malformed."""
+"""Rows that are read to detect the format of a file; its first ones may be malformed."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,13 +73,20 @@ def task_name(piece: Piece) -> str:
 
 
 def holds_conversations(piece: Piece, config: ConversationsConfig) -> bool:
-    """Return whether the first rows of a file have prompts, and are no prepared or multiple-choice items."""
+    """Return whether the first rows of a file have prompts, and are no prepared or multiple-choice items.
+
+    Raises:
+        InputError: it is not clear which sheet of a workbook is meant.
+    """
     whole = dataclasses.replace(piece, start=0, end=piece.num_bytes)
     try:
         rows = read_chat_rows([whole], config.reader, config.columns, Account())
         first = [row for _, row in itertools.islice(rows, _NUM_PROBED)]
-    except (InputError, FormatError):  # the reader of items reports the damage
-        return False
+    except (InputError, FormatError) as error:
+        if error.fix == SHEET_FIX:
+            error.fill(SHEET_FIX, "--sheet NAME; in a job: conversations.reader.sheet")
+            raise
+        return False  # the reader of items reports the damage
     if any("choices" in row or {"task", "query"} <= row.keys() for row in first):
         return False
     sources = [PublishedRow(row) for row in first]
@@ -90,7 +98,8 @@ def read_conversations(piece: Piece, config: ConversationsConfig, warnings: list
     """Yield the problems of a piece; a sentence for each kind of row that is left out goes to ``warnings``.
 
     Raises:
-        InputError: no row gives a problem, or more rows are malformed than a fine-tuning tolerates.
+        InputError: no row gives a problem, more rows are malformed than a fine-tuning tolerates, or a text is
+            in another encoding.
     """
     counts = Counter[str]()
     firsts: dict[str, str] = {}
@@ -101,7 +110,7 @@ def read_conversations(piece: Piece, config: ConversationsConfig, warnings: list
         firsts.setdefault(reason, f"{place}: {detail}")
 
     account = Account(on_broken=lambda where, what: leave_out(where, "broken", what))
-    for place, row in read_chat_rows([piece], config.reader, config.columns, account):
+    for place, row in _read_rows(piece, config, account):
         try:
             with row_errors():
                 problem, names = _build_problem(renamed(row, config.columns), config, task_name(piece), place)
@@ -122,6 +131,22 @@ def read_conversations(piece: Piece, config: ConversationsConfig, warnings: list
     if unused:  # such as the choices of a question
         listed = ", ".join(name for name, _ in unused.most_common(_MAX_UNUSED_NAMES))
         warnings.append(f"the model is not shown these parts of {piece.name}: {listed}")
+
+
+def _read_rows(piece: Piece, config: ConversationsConfig, account: Account) -> Iterator[tuple[str, Row]]:
+    """Yield the rows, but none with replaced characters, since no answer could match them."""
+    for place, row in read_chat_rows([piece], config.reader, config.columns, account):
+        if "replaced_bytes" not in account.noted:  # else the rest is read only to guess the encoding
+            yield place, row
+    if "replaced_bytes" in account.noted:
+        guess = account.other_encodings.get(piece.url)
+        raise InputError(
+            "texts that are not UTF-8",
+            where=piece.url,
+            expected="UTF-8, UTF-16, UTF-32, or a named encoding",
+            got=f"perhaps {guess}" if guess else "bytes that are no characters",
+            fix=f"--encoding {guess or 'cp1252'}, if it is that; in a job: conversations.reader.encoding",
+        )
 
 
 def _check_counts(counts: Counter[str], firsts: Mapping[str, str], *, is_whole: bool) -> None:

@@ -11,8 +11,10 @@ import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from tokenmill import storage
+from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.grading.answers import check_judge
@@ -29,7 +31,8 @@ from tokenmill.executors.job import Piece
 __all__: list[str] = []
 
 _YAML = (".yaml", ".yml")
-_ROW_SUFFIXES = re.compile(r"\.(jsonl?|csv|tsv|parquet|arrow)(\.\w+)?$")
+_ROW_SUFFIXES = re.compile(r"(\.train)?\.((jsonl?|csv|tsv)(\.(gz|zst|bz2|xz))?|parquet|arrow|xlsx)")
+"""All that may follow the task's name, so that a backup such as sums.old.csv is not taken."""
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -44,9 +47,9 @@ class TaskFiles:
     formats: dict[str, str] = field(default_factory=dict)
     """Pattern of a file's name -> the defined task whose rows it holds."""
 
-    def has_conversations(self, columns: Mapping[str, str] | None) -> bool:
+    def has_conversations(self, columns: Mapping[str, str] | None, reader: Mapping[str, Any]) -> bool:
         """Return whether a file among the items has the rows that fine-tuning reads."""
-        options = ConversationsConfig(columns=columns or {})
+        options = ConversationsConfig(columns=columns or {}, reader=ReaderConfig(**reader))
         manager = TaskManager("", self.formats, {}, list_pieces(self.definitions), (), options)
         return any(map(manager.holds_conversations, list_pieces(self.items)))
 
@@ -106,8 +109,8 @@ def _check_judges(
         raise ConfigError("the judge reward has no function", fix=option("judge", "MODULE.FUNCTION"))
     if config.conversations and not kinds.has_conversations and REWARD not in judges:
         raise ConfigError(
-            "no task has a use for a judge or for names of columns",
-            where=f"{option('judge', '…')}, {option('columns', '…')}",
+            "no task has a use for a judge, names of columns, an encoding or a sheet",
+            where=", ".join(option(name, "…") for name in ("judge", "columns", "encoding", "sheet")),
             expected="a file of conversations among the tasks, or a definition with judge: reward",
         )
     for judge in judges - {REWARD}:
@@ -151,7 +154,7 @@ def _find_rows(task: str, definition_url: str, given: Sequence[str], *, is_only:
     beside = [
         storage.join(folder, name)
         for name in sorted(storage.list_names(folder))
-        if name.startswith(f"{task}.") and _ROW_SUFFIXES.search(name)
+        if name.startswith(f"{task}.") and _ROW_SUFFIXES.fullmatch(name.removeprefix(task))
     ]
     shots = [path for path in paths if _holds_shots(path, task)]
     others = [path for path in paths if path not in shots]
