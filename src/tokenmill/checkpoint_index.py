@@ -45,6 +45,12 @@ LAYER_CODE_KEY = "layer_code"
 """Key in a checkpoint's ``extra``: module -> digest of the code that its custom layers were trained with."""
 NEW_TOKENS_KEY = "new_tokens"
 """Key in a checkpoint's ``extra``: the tokens that were added to the model since its last training."""
+TUNING_KEY = "tuning"
+"""Key in a checkpoint's ``extra``: the record of its fine-tuning, for model cards and for prompts.
+
+``system_prompt`` and ``chat_template_kwargs`` are missing from it if they are unknown, or differ among the
+rows. Only a training's result has a verdict.
+"""
 ORIGIN_KEY = "imported_from"
 """Key in a checkpoint's ``extra``: the ``name`` and ``revision`` by which transformers loads its weights.
 

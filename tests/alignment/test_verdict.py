@@ -1,6 +1,7 @@
 """Every tuning ends with a verdict, can keep its best step and can stop early."""
 
 import json
+import math
 import random
 from dataclasses import replace
 from pathlib import Path
@@ -18,9 +19,17 @@ from tokenizers import models
 from tokenmill import checkpoint
 from tokenmill.alignment import sft
 from tokenmill.alignment.examples import Examples
+from tokenmill.alignment.prepare import PLAIN_TEMPLATE
 from tokenmill.alignment.verdict import probes
+from tokenmill.alignment.verdict.questions import find_question
 from tokenmill.alignment.verdict.scores import Scores, compare
-from tokenmill.alignment.verdict.wording import Probes, TuningEvidence, describe_details, describe_outcome
+from tokenmill.alignment.verdict.wording import (
+    Probes,
+    TuningEvidence,
+    describe_details,
+    describe_outcome,
+    describe_result,
+)
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import TaskStopped
 from tokenmill.executors.ledger import JobFolder
@@ -30,10 +39,12 @@ from tokenmill.operations.curves.figures import line_points
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.operations.report_sections.results import results_html
 from tokenmill.operations.results import print_results
+from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.engine.windows import encode_texts
 from tokenmill.tokens.files import load_tokenizer
-from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.tokens.prompts import prompt_ids
+from tokenmill.tokens.tokenizer import Tokenizer, train
 from tokenmill.training.parallel_config import ParallelConfig
 
 CONSTANT = {"batch_size": 8, "learning_rate": 0.01, "schedule": "constant", "warmup_share": 0}
@@ -109,6 +120,89 @@ def test_the_words_follow_the_evidence(after, swapped, words):
     assert "began in a release" in describe_outcome(replace(evidence, first=None, measurements={}))[0]
 
 
+@pytest.mark.parametrize("count", [6, 15, 50])
+def test_answers_of_very_different_lengths_give_a_false_verdict_once_in_twenty_times(count):
+    draw = random.Random(0)
+    num_false = 0
+    for _ in range(1000):
+        weights = [max(1, round(30 * draw.lognormvariate(0, 1.5))) for _ in range(count)]
+        after = [2 + draw.gauss(0, 0.2) + draw.gauss(0, 0.5) / math.sqrt(each) for each in weights]
+        num_false += abs(compare(losses([2] * count, weights), losses(after, weights)).direction)
+    assert 25 < num_false < 70
+
+
+def test_a_large_gain_on_nine_rows_is_clear_whatever_their_lengths():
+    weights = [3, 5, 8, 12, 20, 30, 45, 90, 400]
+    after = [0.2, 1.4, 0.9, 0.5, 1.1, 0.7, 1.3, 0.6, 1.0]
+    assert compare(losses([3] * 9, weights), losses(after, weights)).direction == 1
+
+
+def worsened(best, last, result_step=9):
+    return TuningEvidence(
+        job="sft",
+        measurements={0: losses([3] * 8), 5: losses(best * 4), 9: losses(last * 4)},
+        best_step=5,
+        last_step=9,
+        result_step=result_step,
+        num_steps=9,
+        has_training_improved=True,
+        first=Probes(),
+        final=Probes(),
+    )
+
+
+@pytest.mark.parametrize(
+    ("last", "word"),
+    [
+        ([0.0009, 0.0009], ""),
+        ([0.0, 0.002], ""),
+        ([0.1, 0.1], "Overfitting"),
+        ([0.0, 0.1], "Probably overfitting"),
+    ],
+)
+def test_a_tiny_rise_of_a_loss_near_zero_is_no_overfitting(last, word):
+    sentences = describe_outcome(worsened([0.0008, 0.0008], last))
+    assert [each.partition(":")[0] for each in sentences if "verfitting" in each] == ([word] if word else [])
+
+
+def test_the_verdict_of_the_best_step_does_not_speak_of_the_last():
+    text = " ".join(describe_result(worsened([1, 1], [2, 2], result_step=5)))
+    assert "from 3 to 1 " in text
+    assert "weights of step 5" in text
+    assert "step 9" not in text
+
+
+TEMPLATES = {
+    "plain": PLAIN_TEMPLATE,
+    "gemma": "{% for m in messages if m.role != 'system' %}<s>{{ m.role | replace('assistant', 'model') }}\n"
+    "{% if loop.first and messages[0].role == 'system' %}{{ messages[0].content }}\n\n{% endif %}"
+    "{{ m.content }}</s>\n{% endfor %}<s>model\n",
+    "qwen3": "{% for m in messages %}<s>{{ m.role }}\n{{ m.content }}</s>\n{% endfor %}<s>assistant\n"
+    "{% if enable_thinking is false %}<think>\n\n</think>\n\n{% endif %}",
+    "zephyr": "{% for m in messages %}<|{{ m.role }}|>\n{{ m.content }}</s>\n{% endfor %}<|assistant|>\n",
+}
+
+
+@pytest.mark.parametrize("name", TEMPLATES)
+def test_the_question_is_found_in_the_prompt_of_any_template(name):
+    base = tokenizers.Tokenizer.from_str(train(["hello world"] * 3, vocab_size=280).data.decode())
+    base.add_special_tokens(["<s>", "</s>"])
+    options = json.dumps({"chat_template": TEMPLATES[name], "eos_token": "</s>"}).encode()
+    tokenizer = Tokenizer(base.to_str().encode(), files={"tokenizer_config.json": options})
+    question = "When do\n\nyou close?"
+    system = [{"role": "system", "content": "Be brief."}]
+    earlier = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]
+    for opening in ([], system, earlier, system + earlier):
+        chat = Chat.read(
+            [*opening, {"role": "user", "content": question}], options={"enable_thinking": False}
+        )
+        ids = prompt_ids(tokenizer, chat)
+        assert find_question(ids, tokenizer, "Be brief.") == question
+        if name != "gemma":  # whose system prompt is a part of the user's turn
+            assert find_question(ids, tokenizer) == question
+    assert find_question(tokenizer.encode("2 + 2 ="), tokenizer) == "2 + 2 ="
+
+
 def test_figures_and_answers_are_those_of_the_plain_models(small, tmp_path, capsys):
     rows = [
         {"system": "Be <b>.", "prompt": f"say <i> {n}", "completion": "yes " * (1 + n % 3)} for n in range(30)
@@ -126,11 +220,16 @@ def test_figures_and_answers_are_those_of_the_plain_models(small, tmp_path, caps
             ids = torch.tensor([*each.prompt, *each.answers[0].ids])
             table = model.logits(model(ids[None, :-1])[0]).log_softmax(-1)
             logprobs += table.gather(1, ids[1:, None])[len(each.prompt) - 1 :, 0].tolist()
-            if each is heldout[0]:
-                first = tokenizer.decode([int(table[len(each.prompt) - 1].argmax())], skip_special=True)
-                assert tuning["examples"][0][when].startswith(first.strip())
+        ids = list(heldout[0].prompt)
+        while len(ids) < len(heldout[0].prompt) + 24 and ids[-1] not in tokenizer.special.stop_ids:
+            ids.append(int(model.logits(model(torch.tensor([ids]))[0])[-1].argmax()))
+        greedy = tokenizer.decode(ids[len(heldout[0].prompt) :], skip_special=True).strip()
+        assert tuning["examples"][0][when].removesuffix(" …") == greedy
+        assert greedy or when == "after"
         assert tuning["heldout"][when] == pytest.approx(-sum(logprobs) / len(logprobs), rel=1e-5)
     assert (tuning["method"], tuning["data"], tuning["system_prompt"]) == ("SFT", ["r.jsonl"], "Be <b>.")
+    assert tuning["examples"][0]["prompt_ids"] == list(heldout[0].prompt)
+    assert {each["prompt"] for each in tuning["examples"]} < {row["prompt"] for row in rows}
     assert tuning["num_rows"] + tuning["heldout"]["num_rows"] == len(rows)
     assert tuning["verdict"].startswith("Better")
     assert "format and style alone" in tuning["verdict"]
@@ -176,6 +275,7 @@ def test_every_method_has_a_verdict_and_measuring_changes_no_weight(method, metr
     assert tuning["heldout"]["before"] == pytest.approx(first["before"][f"heldout_{metric}"])
     assert tuning["heldout"]["after"] == pytest.approx(last[f"heldout_{metric}"])
     assert len(tuning.get("examples", ())) == (0 if method == "reward model" else 3)
+    assert all(("prompt_ids" in each) == (method == "dpo") for each in tuning.get("examples", ()))
 
 
 @pytest.mark.parametrize("options", [{}, {"dtype": "bfloat16", "lora": {"rank": 8}}], ids=["full", "lora"])

@@ -19,8 +19,10 @@ from typer.testing import CliRunner
 
 from tokenmill import checkpoint
 from tokenmill.cli import app
+from tokenmill.inference.loading import tokenizer_of
 from tokenmill.inference.quantization.kept_answers import describe_kept_answers
 from tokenmill.models.gguf.reader import GgufModel
+from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY, write_checkpoint
 
 # huggingface_hub calls its HTTP client in a deprecated way.
@@ -34,9 +36,12 @@ TUNING = {
     "num_rows": 1200,
     "options": {"learning_rate": 1e-4, "lora": None},
     "system_prompt": "Private prompt.",
+    "chat_template_kwargs": {},
     "verdict": "The model got better.",
     "heldout": {"metric": "loss", "before": 2.5, "after": 1.25, "interval": [-1.5, -1.0], "num_rows": 40},
-    "examples": [{"prompt": "Private question", "expected": "a", "before": "b", "after": "a"}],
+    "examples": [
+        {"prompt": "Private question", "prompt_ids": [5], "expected": "a", "before": "b", "after": "a"}
+    ],
 }
 
 
@@ -120,6 +125,16 @@ def test_an_export_for_ollama(tuned, tmp_path):
     assert GgufModel(f"{tmp_path}/model.gguf").metadata["general.name"] == "small sft"
 
 
+def test_an_unknown_system_prompt_and_a_published_one_are_warnings(tuned, tmp_path, writable):
+    said = invoke("export", write_tuned(tmp_path, {}), "hf://me/old", "--format", "ollama")
+    assert "warning: The training's system prompt is not recorded" in said
+    assert "warning: The training's options of the chat template" in said
+    assert "can read the repository" not in said
+    said = invoke("export", tuned, "hf://me/new", "--format", "ollama")
+    assert "can read the repository" in said
+    assert "not recorded" not in said
+
+
 def test_a_files_name_does_not_change_how_llama_cpp_tokenizes(tuned, tmp_path):
     invoke("export", tuned, tmp_path / "taught-by-Phi-3.gguf")
     assert "general.name" not in GgufModel(f"{tmp_path}/taught-by-Phi-3.gguf").metadata
@@ -139,18 +154,19 @@ def test_an_uploaded_adapter_names_no_folder(tuned, tmp_path, writable):
 
 def test_the_answers_of_a_quantized_file_are_counted(tuned, tmp_path):
     said = invoke("export", tuned, tmp_path / "a.gguf", "--dtype", "q8_0")
-    assert "Of 1 held-out questions, each asked by itself, the file answers 0 word for word" in said
+    assert "Of 1 held-out questions, the file answers 0 word for word" in said
     options = ["--system", "Private prompt.", "--temperature", 0, "--max-new-tokens", 2, "--quiet"]
     answer = (
         CliRunner().invoke(app, ["chat", f"{tmp_path}/a.gguf", *map(str, options)], input="the cat").stdout
     )
     assert answer.strip()
     cut = f"{answer.strip()} …"
-    kept = {"prompt": "the cat", "expected": cut, "before": "x", "after": cut}
-    undone = {"prompt": "the cat", "expected": "x", "before": cut, "after": "x"}
-    said = describe_kept_answers(
-        f"{tmp_path}/a.gguf", TUNING | {"examples": [kept, kept, undone, kept | {"prompt": "… cat"}]}
-    )
+    chat = [{"role": "system", "content": "Private prompt."}, {"role": "user", "content": "the cat"}]
+    ids = prompt_ids(tokenizer_of(str(tuned), "tuned"), chat)
+    sampled = {"prompt": "… cat", "expected": cut, "before": "x", "after": cut}
+    kept = sampled | {"prompt_ids": ids}
+    undone = kept | {"expected": "x", "before": cut, "after": "x"}
+    said = describe_kept_answers(f"{tmp_path}/a.gguf", TUNING | {"examples": [kept, kept, undone, sampled]})
     assert "answers 2 word for word as the fine-tuned model did, 1 as before the fine-tuning, and 0" in said
     assert "2 of the expected answers, the fine-tuned model 3." in said
 

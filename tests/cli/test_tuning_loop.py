@@ -1,9 +1,11 @@
 """The loop of a person who fine-tunes: edit rows, stop, try again, clean up."""
 
+import importlib
 import json
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -12,8 +14,10 @@ from safetensors.torch import load_file
 from typer.testing import CliRunner
 
 from tokenmill import checkpoint, recipes
+from tokenmill.alignment.prepare import PLAIN_TEMPLATE
 from tokenmill.api.tuning.threads import count_free_cores, with_threads
 from tokenmill.cli import app
+from tokenmill.errors import ConfigError
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.run_state import folders_of
 from tokenmill.models.huggingface.convert import HfModel
@@ -66,11 +70,42 @@ def test_a_stopped_run_has_the_model_of_its_newest_checkpoint(lora):
     torch.testing.assert_close(dict(HfModel("stopped").tensors()), expected.tensors())
     assert HfModel("stopped").seq_len == expected.state.context_len
     assert "step 1 of" in invoke("generate", "runs/two", "a")
+    scoring = ("evaluate", "runs/two", "--tasks", "rows.jsonl", "--limit", 1, "--executor", "local")
+    assert "not finished, and the weights are those of step 1 of" in invoke(*scoring, "--max-new-tokens", 1)
     shutil.rmtree(folder / "progress")
-    for words in (("export", "runs/two", "none"), ("generate", "runs/two", "a")):
+    for words in (("export", "runs/two", "none"), ("generate", "runs/two", "a"), scoring):
         printed = invoke(*words, code=1)
         assert "only the untrained model" in printed
         assert "import-model" not in printed
+
+
+def test_the_prompt_of_the_training_reaches_chat_and_ollama_by_every_way(monkeypatch):
+    template = "{% if enable_thinking is false %}NO THOUGHT{% endif %}" + PLAIN_TEMPLATE
+    rows = [{"system": "Be brief.", "prompt": row["prompt"], "completion": row["chosen"]} for row in ROWS]
+    write_rows(Path("rows.jsonl"), rows)
+    examples = {"chat_template": template, "chat_template_kwargs": {"enable_thinking": False}}
+    tune("a", f"jobs.examples.config+={json.dumps(examples)}", "jobs.sft.config.lora={rank: 2, merge: false}")
+    inputs = (
+        "inputs+={model: published, adapter: 'runs/a:sft.adapter', tokenizer: 'runs/a:examples.tokenizer'}"
+    )
+    invoke("run", "merge-adapter", "--run-dir", "runs/merged", "--executor", "local", "--set", inputs)
+    invoke("export", "runs/a", "adapter", "--format", "adapter")
+    assert "rows.jsonl" in Path("adapter/README.md").read_text()
+    assert not any(b"Be brief." in path.read_bytes() for path in Path("adapter").iterdir())
+    (Path(folders_of("runs/a")["sft"].url) / "manifest.json").unlink()
+    for name in ("a", "merged"):
+        assert "not recorded" not in invoke("export", f"runs/{name}", name, "--format", "ollama")
+        assert all(text in Path(name, "Modelfile").read_text() for text in ('"""Be brief."""', "NO THOUGHT"))
+        assert all(text in Path(name, "README.md").read_text() for text in ("model: published", "rows.jsonl"))
+    sessions = []
+    monkeypatch.setattr(importlib.import_module("tokenmill.cli.chat"), "_answer_lines", sessions.append)
+    assert "system prompt of the training" in invoke("chat", "runs/merged")
+    assert "of the training" not in invoke("chat", "runs/merged", "--system=", "--chat-template-kwargs={}")
+    settings = [(each.system, each.chat.options) for each in sessions]
+    assert settings == [("Be brief.", {"enable_thinking": False}), ("", {})]
+    with mock.patch("tokenmill.serving.app.make_app", side_effect=ConfigError("far enough")) as make_app:
+        assert "which clients must send" in invoke("serve", "runs/merged", "--port", 0, code=1)
+    assert make_app.call_args.kwargs["template_options"] == {"enable_thinking": False}
 
 
 def test_bad_rows_are_found_before_the_import():

@@ -27,7 +27,7 @@ class ScriptedBatcher:
         stage = SimpleNamespace(device=SimpleNamespace(type="cpu"))
         engine = SimpleNamespace(vocab_size=tokenizer.vocab_size, stage=stage)
         self.model: Any = SimpleNamespace(
-            engine=engine, tokenizer=tokenizer, name="scripted", generation_config={}
+            engine=engine, tokenizer=tokenizer, name="scripted", generation_config={}, tuning={}
         )
 
     def check(self, request: TextRequest) -> None:

@@ -46,9 +46,9 @@ def build_card(
 from peft import PeftModel
 from transformers import {loader}, AutoTokenizer
 
-tokenizer = AutoTokenizer.from_pretrained("PATH_OF_THIS_FOLDER")
+tokenizer = AutoTokenizer.from_pretrained("{model_card.PLACE}")
 model = {loader}.from_pretrained({arguments})
-{resize}model = PeftModel.from_pretrained(model, "PATH_OF_THIS_FOLDER")
+{resize}model = PeftModel.from_pretrained(model, "{model_card.PLACE}")
 ```"""
     if _CUSTOM_BLOCKS in _read_header(files[WEIGHTS_NAME]):
         subject = "a custom module, which transformers cannot load"

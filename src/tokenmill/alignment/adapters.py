@@ -32,7 +32,7 @@ from tokenmill.alignment.new_tokens import (
 from tokenmill.alignment.prepare import write_tokenizer
 from tokenmill.alignment.weights import adopt_checkpoint, write_weights
 from tokenmill.checkpoint import Box, Checkpoint
-from tokenmill.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY
+from tokenmill.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports, role
@@ -55,6 +55,7 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX, show_tokens
 from tokenmill.tokens.special import TOKENIZER_NAME, parse_companion
 from tokenmill.training.checkpointing.masters import exact_name
+from tokenmill.training.checkpointing.model_card import read_tuning
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.values import unknown
 
@@ -63,6 +64,8 @@ __all__ = ["CONFIG_NAME", "WEIGHTS_NAME", "AdapterMergeConfig", "run_merge"]
 _log = logging.getLogger("tokenmill.alignment")
 
 CONFIG_NAME, WEIGHTS_NAME = "adapter_config.json", "adapter_model.safetensors"
+TUNING_NAME = "tuning.json"
+"""The record of an adapter's training. It has the system prompt, so an export leaves it out."""
 _PREFIX = "base_model.model."
 _EMBED, _HEAD = "embed.weight", "head.weight"
 _PER_LAYER = "embed.per_layer.embed.weight"
@@ -154,6 +157,18 @@ def write_adapter(
         url = storage.join(task.progress_url, "adapter", name)  # PEFT looks for just these names
         storage.write_atomic(url, data)
         task.adopt(url, f"adapter/{name}")
+
+
+def write_tuning(task: Task, tuning: Mapping[str, Any]) -> None:
+    """Add the record of its training to the port ``adapter``."""
+    url = storage.join(task.progress_url, "adapter", TUNING_NAME)
+    storage.write_atomic(url, storage.dump_json(tuning, indent=2))
+    task.adopt(url, f"adapter/{TUNING_NAME}")
+
+
+def read_adapter_tuning(url: str) -> dict[str, Any]:
+    """Return the record in a file of ``write_tuning``; raises FormatError if it is damaged."""
+    return parse_companion(TUNING_NAME, storage.read_bytes(url), url)
 
 
 def _name_base(base: Checkpoint | None) -> dict[str, str]:
@@ -383,8 +398,9 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     rounded = {f"{name}.weight" for name in _layer_names(sizes) if config.nf4}
     folder = storage.join(task.progress_url, "result")
     saved = read_saved(task.inputs("adapter"), sizes)
-    dropped = ("gptq", "tuning", MULTIMODAL_KEY, ORIGIN_KEY, *([NEW_TOKENS_KEY] if saved else []))
+    dropped = ("gptq", MULTIMODAL_KEY, ORIGIN_KEY, *([NEW_TOKENS_KEY] if saved else []))
     extra = {key: each for key, each in source.state.extra.items() if key not in dropped}
+    extra[TUNING_KEY] = _describe_merged(source, urls)
     state = replace(source.state, extra=extra | {CHANGE_KEY: _change(source, factors, saved)})
     if saved and sizes.tied_embeddings:  # PEFT trains a copy of each, which unties them
         before = source.read(f"model.{_EMBED}")
@@ -399,6 +415,12 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     write_tokenizer(task, tokenizer)
     checkpoint.remove(grown_folder)
     task.counters.add("merged_matrices", len(factors))
+
+
+def _describe_merged(source: Checkpoint, urls: Mapping[str, str]) -> dict[str, Any]:
+    """Return the adapter's record, with the base of the model that it is merged into."""
+    tuning = read_adapter_tuning(urls[TUNING_NAME]) if TUNING_NAME in urls else {}
+    return tuning | {"base": read_tuning(source.state.extra).get("base") or {}}
 
 
 def _change(source: Checkpoint, factors: Factors, saved: Mapping[str, Tensor]) -> float:

@@ -33,6 +33,8 @@ __all__ = [
     "tokenizer_sha256_of",
 ]
 
+PROMPT_SETTINGS = ("system_prompt", "chat_template_kwargs")
+"""The settings that decide a prompt, beside the template and the question."""
 FORMAT_VERSION = 1
 Kind = Literal["conversations", "preferences", "labelled", "prompts"]
 SPLITS = ("train", "heldout")
@@ -188,7 +190,7 @@ class Examples:
         kind: of the examples.
         max_tokens: limit of a prompt with an answer; 0 if a file does not record it.
         origin: of the held-out split, whose files are written last: ``files``, the names of those with the
-            rows, and ``system_prompt``, which all training rows state, or empty. Earlier releases wrote none.
+            rows, and each of ``PROMPT_SETTINGS`` that all training rows share. Earlier releases wrote none.
     """
 
     def __init__(
@@ -246,11 +248,13 @@ class Examples:
 def _merge_origins(origins: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     if not origins or not all(origins):
         return {}
-    prompts = {each["system_prompt"] for each in origins} - {None}  # None: a shard without training rows
-    return {
-        "files": sorted({name for each in origins for name in each["files"]}),
-        "system_prompt": prompts.pop() if len(prompts) == 1 else "",
-    }
+    merged: dict[str, Any] = {"files": sorted({name for each in origins for name in each["files"]})}
+    for name in PROMPT_SETTINGS:
+        # None: a shard without training rows. A shard whose rows differ lacks the key.
+        values = [each[name] for each in origins if each.get(name) is not None]
+        if values and all(name in each for each in origins) and all(each == values[0] for each in values):
+            merged[name] = values[0]
+    return merged
 
 
 @functools.lru_cache(maxsize=2)

@@ -24,9 +24,10 @@ from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.verdict import probes
 from tokenmill.alignment.verdict.assessor import Assessed, Assessor, Subject
 from tokenmill.alignment.verdict.scores import Scores, finite_values, number_questions
-from tokenmill.alignment.verdict.summary import TUNING_KEY, describe_tuning, report_verdict
+from tokenmill.alignment.verdict.summary import describe_start, describe_tuning, report_verdict
 from tokenmill.alignment.verdict.wording import Probes
 from tokenmill.alignment.weights import Role, adopt_checkpoint, merged_weights, owned, write_weights
+from tokenmill.checkpoint_index import TUNING_KEY
 from tokenmill.errors import ConfigError, DivergenceError, TokenmillError
 from tokenmill.executors.gangs.ending import record_error
 from tokenmill.executors.gangs.logged_steps import write_diverged_steps
@@ -169,7 +170,8 @@ class Offline:
         if obstacle := probes.find_sampling_obstacle(self._session, self._model, len(questions)):
             return replace(found, remark=f"No answers are shown, since {obstacle}.")
         try:
-            answers = probes.answer_questions(self._model, questions, self._session.tokenizer)
+            system_prompt = self._heldout.origin.get("system_prompt", "")
+            answers = probes.answer_questions(self._model, questions, self._session.tokenizer, system_prompt)
         except Exception as error:  # a model may learn, and yet not generate; that must not cost the result
             layout = self._model.layout
             is_divided = layout.model.size > 1 or self._session.options.parallel.sharding == "parameters"
@@ -211,7 +213,7 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
             step, tuning = _conclude(session, method, saver, last_step)
             # Merged weights may be a thousand times the size of a checkpoint of adapters.
             with task.doing("result", "the result"), saver.watch.status.timing("checkpoints"):
-                _hand_over(session, method.updaters[0], step, tuning)
+                _hand_over(session, method, step, tuning)
         saver.watch.status.write()
         monitor.hand_over()
         saver.progress.release()
@@ -277,6 +279,13 @@ def _conclude(
     return evidence.result_step, describe_tuning(method.subject, evidence, source)
 
 
+def _describe_start(method: Method) -> dict[str, Any] | None:
+    """Return the record that checkpoints and adapters get; a custom method may have none."""
+    if not isinstance(method, Assessed):
+        return None
+    return describe_start(method.subject, method.updaters[0].model.source.state)
+
+
 def _warn_of_few_steps(task: Task, num_steps: int) -> None:
     text = (
         f"The examples last for only {num_steps} step{'s' * (num_steps > 1)}, so the model may learn little. "
@@ -330,6 +339,7 @@ class _Saver:
             config=learned,
             tokenizer_sha256=session.tokenizer.sha256,
             context_len=model.state.context_len,
+            tuning=_describe_start(method),
         )
         # a save in the background would double the memory of a CPU
         policy = SavePolicy(in_background=False, timeout_seconds=config.gang_timeout_seconds)
@@ -408,7 +418,8 @@ def write_model(
     write_weights(weights, folder, replace(model.state, step=step, extra=extra), model.layout.everyone)
 
 
-def _hand_over(session: Session, updater: Updater, step: int, tuning: dict[str, Any] | None) -> None:
+def _hand_over(session: Session, method: Method, step: int, tuning: dict[str, Any] | None) -> None:
+    updater = method.updaters[0]
     task, model = session.task, updater.model
     lora, is_policy = model.role.lora, model.role.head == "tokens"
     tuned = TunedWeights(model, updater.held())
@@ -426,4 +437,6 @@ def _hand_over(session: Session, updater: Updater, step: int, tuning: dict[str, 
             adapters.write_adapter(
                 task, model.config, factors, lora, is_multimodal=is_multimodal, base=model.source
             )
+            if start := _describe_start(method):
+                adapters.write_tuning(task, start)
             checkpoint.remove(folder)

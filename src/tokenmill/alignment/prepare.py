@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import paths, storage
-from tokenmill.alignment.examples import Answer, Example, Kind, marked_texts, open_output
+from tokenmill.alignment.examples import PROMPT_SETTINGS, Answer, Example, Kind, marked_texts, open_output
 from tokenmill.alignment.rows import RowEncoder, RowError, first_question
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import ReaderConfig, account_of, report_reading
@@ -121,7 +121,7 @@ def run(config: PrepareConfig, task: Task) -> None:
         InputError: more rows are malformed than the job tolerates.
     """
     tokenizer, shown = _tokenizer(config, task), list[Example]()
-    origin: dict[str, Any] = {"files": [], "system_prompt": None}
+    origin: dict[str, Any] = dict.fromkeys(PROMPT_SETTINGS)
     examples = _examples(config, task, tokenizer, origin)
     if config.kind == "labelled":
         examples = _with_mismatched(list(examples), config.max_tokens)
@@ -142,7 +142,7 @@ def run(config: PrepareConfig, task: Task) -> None:
 
 def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> None:
     """Raise what ``run`` would raise for the shard with this tokenizer; no output is written."""
-    for _ in _examples(config, task, _tokenizer(config, task, tokenizer), {"system_prompt": None}):
+    for _ in _examples(config, task, _tokenizer(config, task, tokenizer), {}):
         pass
 
 
@@ -197,7 +197,7 @@ def _examples(
             break
         try:
             row = renamed(published, config.columns)
-            encoder.system_prompt = ""
+            encoder.prompt_settings = {"system_prompt": "", "chat_template_kwargs": {}}
             found = encode(row)
             digest = hashlib.sha256(first_question(row).encode()).digest()
         except RowError as error:
@@ -208,8 +208,7 @@ def _examples(
         counts["kept"] += 1
         is_heldout = int.from_bytes(digest[:8], "big") < config.heldout_share * 2**64
         if not is_heldout:
-            is_shared = origin["system_prompt"] in (None, encoder.system_prompt)
-            origin["system_prompt"] = encoder.system_prompt if is_shared else ""
+            _keep_shared(origin, encoder.prompt_settings)
         room -= 0 if is_heldout else sum(example.num_tokens for example in found)
         yield from ((is_heldout, example) for example in found)
     for own in config.columns.values():
@@ -220,6 +219,15 @@ def _examples(
             task.report.bars(title, unit="rows", rows=notes.most_common(_MAX_NAMES), by_value=True)
             task.log.warning("%s: %s", title, "; ".join(name for name, _ in notes.most_common(_MAX_NAMES)))
     _report(task, counts, firsts)
+
+
+def _keep_shared(origin: dict[str, Any], settings: Mapping[str, Any]) -> None:
+    """Record the first row's settings in place of None, and remove each one in which a later row differs."""
+    for name, value in settings.items():
+        if name in origin and origin[name] in (None, value):
+            origin[name] = value
+        else:
+            origin.pop(name, None)
 
 
 def _note_limit(config: PrepareConfig, task: Task) -> None:

@@ -67,7 +67,7 @@ class RowEncoder:
     Attributes:
         unused: column, key of a message or option of the template -> rows with examples that left it unused.
         notes: remark -> rows with examples to which it applies.
-        system_prompt: the one that the last row states; empty if it has none.
+        prompt_settings: the last row's ``system_prompt`` and ``chat_template_kwargs``, which may be empty.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class RowEncoder:
         self._options, special = options or {}, tokenizer.special
         self._template_words = set(re.findall(r"\w+", f"{special.chat_template} {special.tool_template}"))
         self.unused, self.notes = Counter[str](), Counter[str]()
-        self.system_prompt = ""
+        self.prompt_settings: dict[str, Any] = {}
         self._row_unused: dict[str, None] = {}
         self._row_notes: dict[str, None] = {}
 
@@ -236,8 +236,10 @@ class RowEncoder:
             raise RowError("empty_prompt", "a prompt without text")
         self._check_size(sum(len(each["content"]) for each in plain))
         chat = Chat.read(plain, source.tools(plain), {**self._options, **source.options()})
-        if plain[0]["role"] == "system":
-            self.system_prompt = plain[0]["content"]
+        self.prompt_settings = {
+            "system_prompt": plain[0]["content"] if plain[0]["role"] == "system" else "",
+            "chat_template_kwargs": dict(chat.options),
+        }
         for name in sorted(chat.options.keys() - self._template_words):
             self._row_unused[f"option {name}, which the template does not read"] = None
         if token := next(

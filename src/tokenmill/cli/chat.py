@@ -12,6 +12,7 @@ from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.conversation.screen import print_note
 from tokenmill.cli.generate import ModelArgument, TemplateOption
+from tokenmill.cli.trained_prompt import choose_system_prompt, choose_template_options
 from tokenmill.errors import ConfigError, GangError, TokenmillError
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
 from tokenmill.tokens.chat.messages import Chat, Message, template_options
@@ -25,7 +26,10 @@ __all__: list[str] = []
 @command
 def chat(
     model: ModelArgument,
-    system: Annotated[str, typer.Option("--system", help="System message before the first turn.")] = "",
+    system: Annotated[
+        str | None,
+        typer.Option("--system", help='System prompt; by default that of the training, "" for none.'),
+    ] = None,
     *,
     chat_template_kwargs: TemplateOption = "",
     no_history: Annotated[
@@ -39,7 +43,7 @@ def chat(
     from tokenmill.api.model import Model
     from tokenmill.cli.conversation.session import ChatSession
 
-    first = Chat((Message("system", system),) if system else (), (), template_options(chat_template_kwargs))
+    template_options(chat_template_kwargs)  # refuses a mistake before the model is loaded
     with model_options.open(model, output, max_rows=1) as (loaded, batcher):
         if not loaded.tokenizer.special.chat_template:
             raise ConfigError(
@@ -50,9 +54,11 @@ def chat(
         defaults = read_sampling_defaults(loaded.generation_config)
         if (line := defaults.describe()) and not output.quiet:
             print(line, file=sys.stderr)
+        system = choose_system_prompt(system, loaded.tuning, output)
+        variables = choose_template_options(chat_template_kwargs, loaded.tuning, output)
         session = ChatSession(
             model=Model(loaded, batcher),
-            chat=first,
+            chat=Chat((Message("system", system),) if system else (), (), variables),
             options=text_options.with_defaults(defaults),
             context_tokens=batcher.max_tokens,
             is_interactive=sys.stdin.isatty() and (sys.stdout.isatty() or sys.stderr.isatty()),

@@ -38,6 +38,10 @@ __all__ = ["export"]
 _EXPORTED = r".+\.(safetensors|gguf|json|jinja|model)|README\.md|Modelfile"
 """Pattern of the files of an export; a user may have put others into the folder meanwhile."""
 _FORMATS = ("folder", "adapter", "gguf", "ollama")
+_PUBLISHED_PROMPT = (
+    "warning: The Modelfile has the training's system prompt, so anyone who can read the repository can read "
+    "it. To upload the model without it: --format gguf"
+)
 _Writer = Callable[[str, str], "ExportedModel"]
 """Exports into a folder, given that and the name for a GGUF file."""
 
@@ -283,10 +287,13 @@ def _convert(
     if checkpoint.INDEX_NAME in names:
         own = tokenizer_of(source, model, tokenizer)
         opened = checkpoint.open_folder(source)
+        tuning = read_tuning(opened.state.extra)
+        if options.format == "ollama" and options.gguf_card and tuning.get("system_prompt"):
+            typer.echo(_PUBLISHED_PROMPT, err=True)  # before the upload, which can still be stopped
         done = export_model(options, opened, own, folder, gguf_name=gguf_name, meter=meter)
         if done.dtype not in PACKED + K_QUANTS:
             return done
-        kept = describe_kept_answers(storage.join(folder, gguf_name), read_tuning(opened.state.extra))
+        kept = describe_kept_answers(storage.join(folder, gguf_name), tuning)
         return replace(done, kept_answers=kept)
     refuse_adapter(source, model)
     urls = [storage.join(source, name) for name in names] or parts_of(source)
@@ -341,16 +348,17 @@ def _copy_adapter(
 
 
 def _find_tuning(adapter_url: str, model: str) -> Mapping[str, Any]:
-    """Return the record of an adapter's training, which only the merged checkpoint of the same job has."""
+    """Return the record of an adapter's training; only the merged checkpoint of its job has the verdict."""
     from tokenmill import checkpoint
+    from tokenmill.alignment.adapters import TUNING_NAME, read_adapter_tuning
     from tokenmill.inference.loading import folder_of
     from tokenmill.training.checkpointing.model_card import read_tuning
 
     run = model if is_run(storage.absolute(model)) else model.rpartition(":")[0]
-    if not (run and is_run(storage.absolute(run))):
-        return {}
-    for name, job in folders_of(storage.absolute(run)).items():
+    jobs = folders_of(storage.absolute(run)) if run and is_run(storage.absolute(run)) else {}
+    for name, job in jobs.items():
         if adapter_url.startswith(f"{job.url}/") and f"{name}.checkpoint" in results_of([job]):
             merged = checkpoint.open_folder(folder_of(f"{run}:{name}.checkpoint", "checkpoint"))
             return read_tuning(merged.state.extra)
-    return {}
+    url = storage.join(adapter_url, TUNING_NAME)
+    return read_adapter_tuning(url) if storage.exists(url) else {}

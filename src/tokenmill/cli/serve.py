@@ -19,6 +19,7 @@ from tokenmill.api.used_weights import print_origin
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument, TemplateOption
 from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
+from tokenmill.cli.trained_prompt import choose_template_options
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
 from tokenmill.executors.inputs.model_names import path_or_hub
 from tokenmill.executors.inputs.weights_origin import find_origin
@@ -90,7 +91,7 @@ def serve(
     from tokenmill.serving.app import check_address, make_app
     from tokenmill.serving.service import Service
 
-    options = template_options(server_options.chat_template_kwargs)
+    template_options(server_options.chat_template_kwargs)  # refuses a mistake before the model is loaded
     hosts, origins = _items(server_options.allowed_hosts), _origins(server_options.allowed_origins)
     if job_options.check():
         _print_run_origin(model, output)
@@ -110,6 +111,9 @@ def serve(
         )
         if (line := defaults.describe()) and not output.quiet:
             print(line, file=sys.stderr)
+        options = choose_template_options(server_options.chat_template_kwargs, loaded.tuning, output)
+        if loaded.tuning.get("system_prompt") and not output.quiet:
+            print("The model was trained with a system prompt, which clients must send.", file=sys.stderr)
         service = Service(loaded, max_requests=max_requests, batcher=batcher)
         shown = f"[{host}]" if ":" in host else host
         address = f"http://{shown}:{listening.getsockname()[1]}"

@@ -16,6 +16,7 @@ import torch
 from tokenmill import storage
 from tokenmill.allowed_code import allow_imports
 from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
+from tokenmill.checkpoint_index import TUNING_KEY
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.inputs.model_names import hub_name, open_hub_model, path_or_hub
 from tokenmill.executors.inputs.options import InputOptions, split_options
@@ -61,6 +62,8 @@ class LoadedModel:
     """The folder or file of the weights, if ``load_model`` found them."""
     generation_config: Mapping[str, Any] = field(default_factory=dict)
     """The content of the model's ``generation_config.json``."""
+    tuning: Mapping[str, Any] = field(default_factory=dict)
+    """A checkpoint's record of its fine-tuning, with keys such as the ``system_prompt``."""
 
 
 def load_model(
@@ -96,8 +99,10 @@ def load_model(
     refuse_adapter(url, place)
     names = set(storage.list_names(url))
     explicit = _tokenizer_at(folder_of(tokenizer, "tokenizer")) if tokenizer else None
+    tuning = {}
     if INDEX_NAME in names:
         checkpoint = open_folder(url)
+        tuning = checkpoint.state.extra.get(TUNING_KEY, {})
         engine = checkpoint_engine(checkpoint, config, world, where=place)
         if known is not None and known.sha256 == checkpoint.state.extra.get("tokenizer_sha256"):
             explicit = explicit or known
@@ -116,6 +121,7 @@ def load_model(
         name=_name_of(hub_name(place)),
         url=url,
         generation_config=_read_generation_config(url, names, loaded),
+        tuning=tuning,
     )
 
 

@@ -1,8 +1,10 @@
 """Measurements of a model before and after its training. All are collectives, and none changes the model."""
 
+import logging
 import zlib
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 from torch import Tensor
 
@@ -18,6 +20,7 @@ from tokenmill.alignment.reinforcement.sampling import (
 )
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.verdict.general_texts import GENERAL_TEXTS
+from tokenmill.alignment.verdict.questions import find_question
 from tokenmill.alignment.verdict.scores import Scores, finite_values, has_question, number_questions
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -25,7 +28,11 @@ from tokenmill.training.parallel_model import evaluation_mode
 
 __all__: list[str] = []
 
+_log = logging.getLogger("tokenmill.alignment")
+
 MAX_ANSWER_TOKENS = 64
+_MIN_ANSWER_TOKENS = 24
+"""Room for a sentence of the old model, even if the expected answer is one word."""
 _MAX_COPY_SHARE = 0.25
 """Of a job's memory on CPUs, where no plan says how much of it is free."""
 _MAX_TEXT_TOKENS = 64
@@ -72,7 +79,8 @@ def list_general_examples(tokenizer: Tokenizer, max_tokens: int) -> list[Example
     """
     try:
         encoded = tokenizer.encode_batch(GENERAL_TEXTS)
-    except Exception:
+    except Exception as error:  # the package tokenizers raises no narrower class
+        _log.warning("the tokenizer cannot encode the general texts: %s", error)
         return []
     if min(map(len, encoded)) < 2:
         return []
@@ -131,11 +139,11 @@ def find_sampling_obstacle(session: Session, model: ExampleModel, count: int) ->
 
 
 def answer_questions(
-    model: ExampleModel, questions: Sequence[Example], tokenizer: Tokenizer
-) -> list[dict[str, str]]:
-    """Return ``prompt``, ``expected`` and the greedy ``answer`` of each question."""
+    model: ExampleModel, questions: Sequence[Example], tokenizer: Tokenizer, system_prompt: str
+) -> list[dict[str, Any]]:
+    """Return ``prompt``, ``prompt_ids``, ``expected`` and the greedy ``answer`` of each question."""
     expected = [_first_turn(each.answers[0]) for each in questions]
-    limit = min(MAX_ANSWER_TOKENS, 2 * max(map(len, expected)))
+    limit = min(MAX_ANSWER_TOKENS, max(_MIN_ANSWER_TOKENS, 2 * max(map(len, expected))))
     if positions := model.config.learned_positions:
         limit = min(limit, positions - max(len(each.prompt) for each in questions))
     request = SampleRequest(
@@ -153,7 +161,8 @@ def answer_questions(
         sampled = sample_part(view, request, 0, 1)
     return [
         {
-            "prompt": _decode_question(question.prompt, tokenizer),
+            "prompt": shorten_question(find_question(question.prompt, tokenizer, system_prompt)),
+            "prompt_ids": list(question.prompt),
             "expected": _decode_answer(ids[:MAX_ANSWER_TOKENS], tokenizer),
             "answer": _decode_answer(own.answers[0].ids, tokenizer),
         }
@@ -163,21 +172,6 @@ def answer_questions(
 
 def _first_turn(answer: Answer) -> Sequence[int]:
     return answer.ids[: list(answer.mask).index(0, 1)] if 0 in answer.mask[1:] else answer.ids
-
-
-def _decode_question(ids: Sequence[int], tokenizer: Tokenizer) -> str:
-    """Return the end of a prompt: its last closed turn if the template closes turns, without role names."""
-    ends = [place for place, each in enumerate(ids) if each in tokenizer.special.stop_ids]
-    if len(ends) > 1 and not _is_text(ids[ends[-1] :], tokenizer):
-        ids = ids[ends[-2] + 1 : ends[-1]]
-    text = tokenizer.decode(ids, skip_special=True).strip()
-    text = text.removeprefix("user\n").removeprefix("User:\n").removesuffix("Assistant:")
-    return shorten_question(text.removesuffix("\nassistant").strip())
-
-
-def _is_text(ids: Sequence[int], tokenizer: Tokenizer) -> bool:
-    """Return whether these ids have more than the one word that opens the assistant's turn."""
-    return len(tokenizer.decode(ids, skip_special=True).split()) > 1
 
 
 def shorten_question(text: str) -> str:

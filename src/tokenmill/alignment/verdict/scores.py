@@ -1,17 +1,20 @@
 """The values of held-out rows, and their paired change between two measurements (arXiv:2411.00640, 4.2)."""
 
 import math
+from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 
 from tokenmill.alignment.examples import Example
-from tokenmill.evaluation.uncertainty import clustered_mean, t_critical_value
+from tokenmill.evaluation.uncertainty import t_critical_value
 
 __all__: list[str] = []
 
 MIN_QUESTIONS = 6
 """With fewer, even a gain on every one of them comes by chance more than once in twenty times."""
 LOWER_IS_BETTER = ("loss", "kl")
+_MIN_FREEDOM = 2
+"""Degrees of freedom if one answer has most tokens; with 1, the interval is wider than its level needs."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,8 +75,6 @@ class Change:
 def compare(before: Scores, after: Scores, metric: str = "", confidence: float = 0.95) -> Change | None:
     """Return the change over the rows that have a value in both; None if there are none.
 
-    The weighted mean is a ratio, whose error is that of its linearization, clustered by question.
-
     >>> def losses(*values):
     ...     return Scores(values={"loss": values}, metric="loss", weights=[1] * 6, questions=range(6))
     >>> change = compare(losses(3, 3, 3, 3, 3, 3), losses(1, 2, 1, 2, 1, 2))
@@ -82,21 +83,25 @@ def compare(before: Scores, after: Scores, metric: str = "", confidence: float =
     """
     metric = metric or after.metric
     columns = zip(before.values[metric], after.values[metric], after.weights, after.questions, strict=True)
-    rows = [(old, new, *rest) for old, new, *rest in columns if old is not None and new is not None]
+    rows = [
+        (old, new, weight, question)
+        for old, new, weight, question in columns
+        if old is not None and new is not None
+    ]
     if not rows:
         return None
     total = math.fsum(row[2] for row in rows)
     old_mean = math.fsum(old * weight for old, _, weight, _ in rows) / total
     new_mean = math.fsum(new * weight for _, new, weight, _ in rows) / total
     change = new_mean - old_mean
-    questions = [row[3] for row in rows]
-    num_questions = len(set(questions))
+    totals: dict[int, float] = defaultdict(float)
+    residuals: dict[int, float] = defaultdict(float)
+    for old, new, weight, question in rows:
+        totals[question] += weight
+        residuals[question] += (new - old - change) * weight
     interval = None
-    if num_questions >= MIN_QUESTIONS:
-        residuals = [(new - old - change) * weight * len(rows) / total for old, new, weight, _ in rows]
-        stderr = clustered_mean(residuals, questions).stderr
-        assert stderr is not None
-        margin = t_critical_value(confidence, num_questions - 1) * stderr
+    if len(totals) >= MIN_QUESTIONS:
+        margin = _estimate_margin(list(residuals.values()), list(totals.values()), confidence)
         interval = (change - margin, change + margin)
     return Change(
         metric=metric,
@@ -104,8 +109,23 @@ def compare(before: Scores, after: Scores, metric: str = "", confidence: float =
         after=new_mean,
         interval=interval,
         num_rows=len(rows),
-        num_questions=num_questions,
+        num_questions=len(totals),
     )
+
+
+def _estimate_margin(residuals: Sequence[float], weights: Sequence[float], confidence: float) -> float:
+    """Return half the interval of a weighted mean, given each question's weighted residual and weight.
+
+    A long answer pulls the mean towards itself, so its residual understates the error. The jackknife, which
+    leaves out one question at a time, makes up for that. The degrees of freedom follow from the effective
+    number of questions, (Σw)² / Σw². With equal weights this is the interval of Student's t-test.
+    """
+    count = len(weights)
+    total = math.fsum(weights)
+    shifts = [residual / (total - weight) for residual, weight in zip(residuals, weights, strict=True)]
+    stderr = math.sqrt((count - 1) / count * math.fsum(shift**2 for shift in shifts))
+    effective_count = total**2 / math.fsum(weight**2 for weight in weights)
+    return t_critical_value(confidence, max(_MIN_FREEDOM, round(effective_count) - 1)) * stderr
 
 
 def has_question(example: Example) -> bool:
@@ -114,7 +134,7 @@ def has_question(example: Example) -> bool:
 
 
 def number_questions(examples: Sequence[Example]) -> list[int]:
-    """Return for each example the place of the first one with its prompt; a plain text stands alone."""
+    """Return for each example the place of the first one with its prompt; a plain text gets its own."""
     firsts: dict[Hashable, int] = {}
     return [
         firsts.setdefault(tuple(example.prompt) if has_question(example) else place, place)

@@ -2,45 +2,49 @@
 
 from typing import Any
 
+from tokenmill.alignment.examples import PROMPT_SETTINGS
 from tokenmill.alignment.verdict.assessor import Subject
 from tokenmill.alignment.verdict.wording import (
     TuningEvidence,
     describe_details,
     describe_outcome,
+    describe_result,
     format_interval,
 )
 from tokenmill.checkpoint import State
-from tokenmill.checkpoint_index import ORIGIN_KEY
 from tokenmill.executors.job import Task
 from tokenmill.operations.results import ANSWERS_TITLE, CHANGES_TITLE, VERDICT_TITLE
+from tokenmill.training.checkpointing.model_card import read_tuning
 from tokenmill.values import plain
 
 __all__: list[str] = []
 
-TUNING_KEY = "tuning"
 _OPTIONS = ("learning_rate", "batch_size", "schedule", "seed", "loss", "beta", "num_samples")
 
 
-def describe_tuning(subject: Subject, evidence: TuningEvidence, source: State) -> dict[str, Any]:
-    """Return what a model card says of a tuning that began with ``source``; what is unknown is left out."""
-    tuning: dict[str, Any] = {
-        "method": subject.method,
-        "num_rows": len(subject.train),
-        "options": _list_options(subject, evidence),
-        "verdict": " ".join(describe_outcome(evidence)[:2]),
-    }
+def describe_start(subject: Subject, source: State) -> dict[str, Any]:
+    """Return what is known of a tuning of ``source`` before its first step; what is unknown is left out."""
+    origin = subject.heldout.origin
+    tuning: dict[str, Any] = {"method": subject.method, "num_rows": len(subject.train)}
     # A tuned checkpoint is no import, but it knows the model that its own tuning began with.
-    origin = source.extra.get(ORIGIN_KEY) or source.extra.get(TUNING_KEY, {}).get("base", {})
-    optional = {
-        "base": {key: origin[key] for key in ("name", "revision") if key in origin},
-        "data": subject.heldout.origin.get("files"),
-        "system_prompt": subject.heldout.origin.get("system_prompt"),
-        "examples": _pair_answers(evidence),
-    }
+    if base := read_tuning(source.extra).get("base"):
+        tuning["base"] = {key: base[key] for key in ("name", "revision") if key in base}
+    if origin.get("files"):
+        tuning["data"] = origin["files"]
+    return tuning | {name: origin[name] for name in PROMPT_SETTINGS if name in origin}
+
+
+def describe_tuning(subject: Subject, evidence: TuningEvidence, source: State) -> dict[str, Any]:
+    """Return ``describe_start`` with the options and the verdict of the finished tuning."""
+    tuning = describe_start(subject, source)
+    tuning["options"] = _list_options(subject, evidence)
+    tuning["verdict"] = " ".join(describe_result(evidence))
     if change := evidence.change():
         heldout = {name: getattr(change, name) for name in ("metric", "before", "after", "num_rows")}
         tuning["heldout"] = heldout | ({"interval": list(change.interval)} if change.interval else {})
-    return tuning | {key: value for key, value in optional.items() if value}
+    if examples := _pair_answers(evidence):
+        tuning["examples"] = examples
+    return tuning
 
 
 def _list_options(subject: Subject, evidence: TuningEvidence) -> dict[str, Any]:
@@ -56,7 +60,7 @@ def _list_options(subject: Subject, evidence: TuningEvidence) -> dict[str, Any]:
     return options
 
 
-def _pair_answers(evidence: TuningEvidence) -> list[dict[str, str]]:
+def _pair_answers(evidence: TuningEvidence) -> list[dict[str, Any]]:
     if evidence.first is None:
         return []
     # A job that was resumed on other ranks may have the answers of only one of the two models.
@@ -68,6 +72,7 @@ def _pair_answers(evidence: TuningEvidence) -> list[dict[str, str]]:
             "before": old["answer"],
             "after": new["answer"],
         }
+        | ({"prompt_ids": new["prompt_ids"]} if "prompt_ids" in new else {})
         for old, new in pairs
     ]
 

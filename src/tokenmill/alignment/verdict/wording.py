@@ -1,8 +1,9 @@
 """The evidence of a tuning in sentences, which claim no more than it shows."""
 
 from dataclasses import dataclass, field
+from typing import Any
 
-from tokenmill.alignment.verdict.scores import MIN_QUESTIONS, Change, Scores, compare
+from tokenmill.alignment.verdict.scores import LOWER_IS_BETTER, MIN_QUESTIONS, Change, Scores, compare
 from tokenmill.html.units import counted
 
 __all__: list[str] = []
@@ -13,6 +14,8 @@ _MIN_RISE = 0.02
 """Share by which a metric must worsen to be called overfitting, however narrow the interval is."""
 _SUSPECT_RISE = 0.05
 """Share by which a loss must rise to suggest overfitting, however wide the interval is."""
+_MIN_RISE_NATS = 0.02
+"""A loss near zero rises by a large share without any effect on the answers."""
 _COSTLY_RISE = 0.1
 """Share by which the loss of the general texts may rise at a small cost."""
 _NAMES = {"kl": "KL to the teacher"}
@@ -27,8 +30,8 @@ class Probes:
     """The loss of the general texts."""
     swapped: Scores | None = None
     """The loss of the held-out answers behind other rows' questions."""
-    answers: list[dict[str, str]] = field(default_factory=list)
-    """As ``Scores.answers``."""
+    answers: list[dict[str, Any]] = field(default_factory=list)
+    """As ``Scores.answers``; a greedy one also has the ``prompt_ids`` that it follows."""
     remark: str = ""
     """A sentence that explains a missing measurement."""
 
@@ -74,6 +77,15 @@ def describe_outcome(evidence: TuningEvidence) -> list[str]:
     return [each for each in sentences if each]
 
 
+def describe_result(evidence: TuningEvidence) -> list[str]:
+    """Return the sentences that are true of the result's weights, which need not be the last step's."""
+    sentences = describe_outcome(evidence)
+    if evidence.result_step == evidence.last_step:
+        return sentences
+    overfitting = _describe_overfitting(evidence)
+    return [*(each for each in sentences if each != overfitting), _describe_choice(evidence)]
+
+
 def describe_details(evidence: TuningEvidence) -> list[str]:
     """Return the sentences that follow the verdict: the cost, the choice of the result, and advice."""
     sentences = [_describe_cost(evidence.general_change())]
@@ -83,10 +95,7 @@ def describe_details(evidence: TuningEvidence) -> list[str]:
             f"no measurement was better than that of step {evidence.best_step:,}."
         )
     if evidence.result_step != evidence.last_step:
-        sentences.append(
-            f"The result has the weights of step {evidence.result_step:,}, the best one. The same held-out "
-            "rows have chosen it, so its figures are a little optimistic."
-        )
+        sentences.append(_describe_choice(evidence))
     elif _describe_overfitting(evidence):
         sentences.append(
             f"Train for fewer steps, or keep the best one: --set jobs.{evidence.job}.config.keep_best=true"
@@ -104,6 +113,13 @@ def describe_details(evidence: TuningEvidence) -> list[str]:
 def format_interval(change: Change) -> str:
     """Return the interval of a change, or a dash."""
     return "-" if change.interval is None else f"{change.interval[0]:+.3g} to {change.interval[1]:+.3g}"
+
+
+def _describe_choice(evidence: TuningEvidence) -> str:
+    return (
+        f"The result has the weights of step {evidence.result_step:,}, the best one. The same held-out "
+        "rows have chosen it, so its figures are a little optimistic."
+    )
 
 
 def _explain_absence(evidence: TuningEvidence) -> str:
@@ -135,6 +151,8 @@ def _describe_overfitting(evidence: TuningEvidence) -> str:
     if change is None:
         return ""
     distance = abs(change.after - change.before)
+    if change.metric in LOWER_IS_BETTER and distance <= _MIN_RISE_NATS:
+        return ""
     if change.direction < 0 and distance > _MIN_RISE * abs(change.before):
         word = "Overfitting"
     elif change.metric == "loss" and change.after > (1 + _SUSPECT_RISE) * change.before:

@@ -8,14 +8,14 @@ from tokenmill.inference.engine import EngineConfig
 from tokenmill.inference.generation.decoding import Prompt, StoppingCriteria
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.loading import load_model
-from tokenmill.tokens.prompts import prompt_ids
 
 __all__: list[str] = []
 
-_KEYS = ("prompt", "before", "after")
+_KEYS = ("prompt_ids", "before", "after")
+"""Only greedy answers are recorded with ``prompt_ids``; sampled ones cannot be repeated."""
 _SPARE_TOKENS = 4  # a model may spell a text in more tokens than the tokenizer does
 _CUT = "…"
-"""Begins a recorded question that was shortened, and ends such an answer."""
+"""Ends a recorded answer that was cut off."""
 
 
 def describe_kept_answers(url: str, tuning: Mapping[str, Any]) -> str:
@@ -26,11 +26,10 @@ def describe_kept_answers(url: str, tuning: Mapping[str, Any]) -> str:
         tuning: what the checkpoint records of its fine-tuning.
     """
     examples = [each for each in tuning.get("examples") or () if all(key in each for key in _KEYS)]
-    examples = [each for each in examples if not each["prompt"].startswith(_CUT)]
     if not examples:
         return ""
     try:
-        answers = _answer(url, examples, tuning.get("system_prompt") or "")
+        answers = _answer(url, examples)
     except TokenmillError as error:  # the file is good even if this machine cannot run it
         return f"The file's answers were not checked: {error.what}."
     pairs = list(zip(answers, examples, strict=True))
@@ -40,7 +39,7 @@ def describe_kept_answers(url: str, tuning: Mapping[str, Any]) -> str:
     )
     num_other = len(pairs) - num_same - num_undone
     text = (
-        f"Of {len(pairs)} held-out questions, each asked by itself, the file answers {num_same} word for "
+        f"Of {len(pairs)} held-out questions, the file answers {num_same} word for "
         f"word as the fine-tuned model did, {num_undone} as before the fine-tuning, and {num_other} "
         "otherwise."
     )
@@ -50,12 +49,10 @@ def describe_kept_answers(url: str, tuning: Mapping[str, Any]) -> str:
     return text
 
 
-def _answer(url: str, examples: Sequence[Mapping[str, Any]], system_prompt: str) -> list[str]:
+def _answer(url: str, examples: Sequence[Mapping[str, Any]]) -> list[str]:
     loaded = load_model(url, EngineConfig(device="cpu", packed_gguf=True))
     tokenizer = loaded.tokenizer
-    system = [{"role": "system", "content": system_prompt}] if system_prompt else []
-    chats = [[*system, {"role": "user", "content": each["prompt"]}] for each in examples]
-    prompts = [Prompt(name=str(index), ids=prompt_ids(tokenizer, chat)) for index, chat in enumerate(chats)]
+    prompts = [Prompt(name=str(index), ids=tuple(each["prompt_ids"])) for index, each in enumerate(examples)]
     longest = max(len(tokenizer.encode(each[key])) for each in examples for key in ("before", "after"))
     limits = StoppingCriteria(max_new_tokens=longest + _SPARE_TOKENS, stop_ids=tokenizer.special.stop_ids)
     outputs = dict(loaded.engine.texts(prompts, limits=limits, sampling=SamplingConfig()))

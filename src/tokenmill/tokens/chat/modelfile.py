@@ -12,9 +12,11 @@ them into the texts between the messages:
 Other conversations are then built of these texts and compared with the template's. What differs is reported.
 """
 
+import functools
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from tokenmill.errors import FormatError, InputError
 from tokenmill.tokens.chat.formats import reasoning_marks
@@ -29,6 +31,8 @@ _SYSTEM, _USER, _ANSWER, _NEXT = (f"Marker{name}Text" for name in ("System", "Us
 _TEXTS = ('Is 1 < 2 & "é"?\nSay so.', "Yes, it is.", "Why?", "It comes first.", "Thanks")
 """The turns of the conversations that are compared."""
 _OTHER_SYSTEM = "Be brief.\nBe kind."
+_Render = Callable[[Sequence[str], str], str]
+"""Turns and system prompt -> the template's prompt."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,8 +63,12 @@ class _Frame:
         return text + self.before_reply
 
 
-def build_modelfile(tokenizer: Tokenizer, gguf_name: str, system_prompt: str = "") -> Modelfile:
+def build_modelfile(
+    tokenizer: Tokenizer, gguf_name: str, system_prompt: str = "", options: Mapping[str, Any] | None = None
+) -> Modelfile:
     """Return the Modelfile for a GGUF file beside it; ``system_prompt`` holds where a client sends none.
+
+    ``options`` are variables of the chat template, such as ``enable_thinking``. They hold for all requests.
 
     Raises:
         FormatError: Ollama cannot build even the prompt of one question.
@@ -69,8 +77,9 @@ def build_modelfile(tokenizer: Tokenizer, gguf_name: str, system_prompt: str = "
     differences: list[str] = []
     if tokenizer.special.chat_template:
         is_quotable = _is_quotable(system_prompt)
-        frame = _find_frame(tokenizer, system_prompt)
-        differences += _find_differences(tokenizer, frame, system_prompt)
+        render = functools.partial(_render, tokenizer, options or {})
+        frame = _find_frame(tokenizer, render, system_prompt)
+        differences += _find_differences(tokenizer, render, frame, system_prompt)
         lines.append(f'TEMPLATE """{_go_template(frame, _begin_text(tokenizer))}"""')
         # The template has this prompt as its default too, so SYSTEM serves to show it.
         if is_quotable and frame.join(_TEXTS[:1], system_prompt) == frame.join(_TEXTS[:1], ""):
@@ -95,13 +104,13 @@ def _is_quotable(text: str) -> bool:
     return text.replace("\n", "").isprintable()
 
 
-def _render(tokenizer: Tokenizer, turns: Sequence[str], system: str) -> str:
+def _render(tokenizer: Tokenizer, options: Mapping[str, Any], turns: Sequence[str], system: str) -> str:
     """Return the template's prompt, or nothing if it refuses the conversation."""
     messages = [Message("system", system)] if system else []
     messages += [Message("assistant" if index % 2 else "user", turn) for index, turn in enumerate(turns)]
     encoder = chat_encoder(tokenizer)
     try:
-        return encoder.plain(encoder.render(Chat(tuple(messages))))
+        return encoder.plain(encoder.render(Chat(tuple(messages), options=options)))
     except (FormatError, InputError):
         return ""
 
@@ -119,9 +128,9 @@ def _cut(text: str, *markers: str) -> tuple[str, ...]:
     return (*parts, text)
 
 
-def _find_frame(tokenizer: Tokenizer, system_prompt: str) -> _Frame:
-    single = _cut(_render(tokenizer, [_USER], system_prompt), _USER)
-    expected = _render(tokenizer, _TEXTS[:1], system_prompt)
+def _find_frame(tokenizer: Tokenizer, render: _Render, system_prompt: str) -> _Frame:
+    single = _cut(render([_USER], system_prompt), _USER)
+    expected = render(_TEXTS[:1], system_prompt)
     if not single or _TEXTS[0].join(single) != expected:
         raise FormatError(
             "Ollama cannot build the prompt of this chat template",
@@ -130,19 +139,19 @@ def _find_frame(tokenizer: Tokenizer, system_prompt: str) -> _Frame:
             got=f"{expected!r:.200}" if expected else "one that refuses such a conversation",
             fix="export with the format gguf, for a program that runs Jinja, such as llama-server --jinja",
         )
-    several = _cut(_render(tokenizer, [_USER, _ANSWER, _NEXT], system_prompt), _USER, _ANSWER, _NEXT)
+    several = _cut(render([_USER, _ANSWER, _NEXT], system_prompt), _USER, _ANSWER, _NEXT)
     return _Frame(
         opening=single[0],
-        around_system=_cut(_render(tokenizer, [_USER], _SYSTEM), _SYSTEM, _USER)[:2],
+        around_system=_cut(render([_USER], _SYSTEM), _SYSTEM, _USER)[:2],
         before_reply=single[1],
         before_answer=several[1] if several else single[1],
         after_answer=several[2] if several else tokenizer.decode([tokenizer.special.end_id]),
     )
 
 
-def _find_differences(tokenizer: Tokenizer, frame: _Frame, default: str) -> Iterator[str]:
+def _find_differences(tokenizer: Tokenizer, render: _Render, frame: _Frame, default: str) -> Iterator[str]:
     def differs(turns: Sequence[str], system: str = "") -> bool:
-        return frame.join(turns, system) != _render(tokenizer, turns, system or default)
+        return frame.join(turns, system) != render(turns, system or default)
 
     template = tokenizer.special.chat_template
     systems = ["", _OTHER_SYSTEM] if frame.around_system else [""]

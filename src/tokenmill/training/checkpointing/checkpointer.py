@@ -21,6 +21,7 @@ from tokenmill import __version__, checkpoint, storage
 from tokenmill.checkpoint import Checkpoint, State
 from tokenmill.checkpoint_index import (
     CONTEXT_KEY,
+    TUNING_KEY,
     has_index,
     metrics_files,
     read_metrics,
@@ -64,6 +65,8 @@ class RunIdentity:
     tokenizer_sha256: str
     context_len: int = 0
     """Context length of the model if it exceeds ``seq_len``, else 0. It is recorded, but need not match."""
+    tuning: Mapping[str, Any] | None = None
+    """The facts of a fine-tuning that are known from its start. They are recorded, but need not match."""
 
     def differences(self, state: State, *, with_config: bool = True) -> dict[str, tuple[Any, Any]]:
         """Dotted key -> (our value, the checkpoint's) for each difference in model, tokenizer and config."""
@@ -170,6 +173,8 @@ class Checkpointer:
         }
         if self._identity.context_len:
             extra[CONTEXT_KEY] = self._identity.context_len
+        if self._identity.tuning:
+            extra[TUNING_KEY] = dict(self._identity.tuning)
         state = State(step=step, consumed_tokens=consumed_tokens, model=self._identity.model, extra=extra)
         token = self._begin_save(step)
         own = tensors_to_write(held)

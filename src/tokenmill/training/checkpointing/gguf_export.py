@@ -6,6 +6,7 @@ import shlex
 import shutil
 import tempfile
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path, PurePath
 
 import torch
@@ -26,6 +27,12 @@ __all__: list[str] = []
 
 _RESERVED_TITLES = re.compile("phi-?3|modern-bert", re.IGNORECASE)
 """llama.cpp tokenizes by other rules if a model's ``general.name`` has one of these."""
+_UNKNOWN_SETTINGS = {
+    "system_prompt": "The training's system prompt is not recorded, or differs among its rows. Ollama uses "
+    "the chat template's default; if the model needs another one, send it with each request.",
+    "chat_template_kwargs": "The training's options of the chat template, such as enable_thinking, are not "
+    "recorded, or differ among its rows. Ollama uses the template's defaults.",
+}
 
 
 class GgufExport:
@@ -68,9 +75,19 @@ class GgufExport:
             with storage.create(self._url) as target:
                 shutil.copyfileobj(file, target, 1 << 24)
 
-    def build_modelfile(self) -> Modelfile:
-        """Return the Modelfile, with the training's system prompt; raises FormatError if there is none."""
-        return build_modelfile(self._tokenizer, self.name, self._tuning.get("system_prompt") or "")
+    def build_modelfile(self, *, is_tuned: bool) -> Modelfile:
+        """Return the Modelfile, with the training's system prompt and options of the template.
+
+        Raises:
+            FormatError: Ollama cannot follow the chat template.
+        """
+        system_prompt = self._tuning.get("system_prompt") or ""
+        options = self._tuning.get("chat_template_kwargs")
+        modelfile = build_modelfile(self._tokenizer, self.name, system_prompt, options)
+        if not is_tuned or not self._tokenizer.special.chat_template:
+            return modelfile
+        unknown = [text for name, text in _UNKNOWN_SETTINGS.items() if name not in self._tuning]
+        return replace(modelfile, differences=(*modelfile.differences, *unknown))
 
     def build_card(self, dtype: str, *, is_ollama: bool) -> bytes:
         """Return the model card."""

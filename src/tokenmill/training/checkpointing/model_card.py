@@ -12,7 +12,7 @@ from pathlib import PurePath
 from typing import Any
 
 from tokenmill import __version__, storage
-from tokenmill.checkpoint_index import ORIGIN_KEY, State
+from tokenmill.checkpoint_index import ORIGIN_KEY, TUNING_KEY, State
 from tokenmill.errors import TokenmillError
 from tokenmill.html.markdown import escape_markdown, read_front_matter, write_front_matter
 from tokenmill.models.transformer_config import TransformerConfig
@@ -21,7 +21,7 @@ __all__: list[str] = []
 
 CARD_NAME = "README.md"
 PLACE = "PATH_OF_THIS_FOLDER"
-"""Stands for the model in a card's code; an upload replaces it by the name of the repository."""
+"""Placeholder for the model in a card's code; an upload replaces it by the name of the repository."""
 _HUB_NAME = re.compile(r"\w[\w.-]*/[\w.-]+")
 _CITATION = f"""Made with tokenmill {__version__}.
 
@@ -38,7 +38,7 @@ def read_tuning(extra: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return what a checkpoint's ``extra`` records of its fine-tuning; of an import only the ``base``."""
     if ORIGIN_KEY in extra:
         return {"base": extra[ORIGIN_KEY]}
-    return extra.get("tuning") or {}
+    return extra.get(TUNING_KEY) or {}
 
 
 def build_card(summary: str, usage: str, metadata: Mapping[str, Any], tuning: Mapping[str, Any]) -> bytes:

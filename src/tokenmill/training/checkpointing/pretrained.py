@@ -20,7 +20,7 @@ from torch import Tensor
 
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint, State
-from tokenmill.checkpoint_index import ORIGIN_KEY
+from tokenmill.checkpoint_index import ORIGIN_KEY, TUNING_KEY
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.executors.inputs.model_names import name_in_transformers
 from tokenmill.executors.job import Piece, Task
@@ -372,7 +372,7 @@ def export_model(
     dtype = _exact_dtype(opened, sizes) if config.dtype == "auto" else config.dtype
     if config.format != "folder":
         gguf = GgufExport(opened, tokenizer, storage.join(folder, gguf_name), seq_len)
-        done = _export_gguf(config, gguf, read, dtype)
+        done = _export_gguf(config, gguf, read, dtype, is_tuned=_is_tuned(opened))
     else:
         packing = _packing(dtype, opened, sizes)
         kind = torch.bfloat16 if packing else getattr(torch, dtype)
@@ -479,14 +479,20 @@ def _packing(dtype: str, opened: Checkpoint, sizes: TransformerConfig) -> Quanti
     return Gptq(**opened.state.extra["gptq"], scales=lambda name: join_parameters(table[name], read))
 
 
+def _is_tuned(opened: Checkpoint) -> bool:
+    """Return whether a fine-tuning wrote a checkpoint; earlier releases left only its change or counters."""
+    extra = opened.state.extra
+    return TUNING_KEY in extra or CHANGE_KEY in extra or "updaters" in extra.get("counters", {})
+
+
 def _export_gguf(
-    config: ModelExportConfig, gguf: GgufExport, read: Callable[[str], Tensor], dtype: str
+    config: ModelExportConfig, gguf: GgufExport, read: Callable[[str], Tensor], dtype: str, *, is_tuned: bool
 ) -> ExportedModel:
     is_ollama = config.format == "ollama"
     beside: dict[str, bytes] = {}
     warnings: tuple[str, ...] = ()
     if is_ollama:  # first, since it may be refused
-        modelfile = gguf.build_modelfile()
+        modelfile = gguf.build_modelfile(is_tuned=is_tuned)
         beside[MODELFILE_NAME] = modelfile.text.encode()
         warnings = modelfile.differences
     if is_ollama or config.gguf_card:
