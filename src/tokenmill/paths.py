@@ -49,7 +49,14 @@ def is_hidden(path: str, asked: str) -> bool:
 
     >>> is_hidden("data/.cache/a", "data"), is_hidden("data/.cache/a", "data/.cache/*")
     (True, False)
+
+    The lock file of an open Excel workbook is hidden too, as it is on Windows.
+
+    >>> is_hidden("data/~$a.xlsx", "data/*.xlsx"), is_hidden("data/~$a.xlsx", "data/~$a.xlsx")
+    (True, False)
     """
+    if path.rpartition("/")[2].startswith("~$") and "~$" not in asked:
+        return True
     if path.startswith(asked):
         return "/." in path[len(asked) :]
     fixed = re.split(r"[*?\[]", asked, maxsplit=1)[0].rpartition("/")[0]

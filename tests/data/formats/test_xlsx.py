@@ -1,4 +1,4 @@
-"""Excel workbooks give the rows that a spreadsheet program shows."""
+"""Excel workbooks give their rows, with unrounded values."""
 
 import datetime
 
@@ -55,3 +55,24 @@ def test_no_sheet_is_passed_over_and_damage_is_named(tmp_path):
     path.write_bytes(path.read_bytes()[:500])
     with pytest.raises(InputError, match="a workbook cannot be read"):
         read(path)
+
+
+def test_a_remark_beside_the_table_breaks_no_row_and_numbers_are_not_rounded(tmp_path):
+    book = openpyxl.Workbook()
+    for row in [["text", "n"], ["a", 1, None, "a remark"], [0.125, 2]]:
+        book.active.append(row)
+    book.active["A3"].number_format = "0%"
+    book.save(tmp_path / "a.xlsx")
+    account = Account()
+    assert [each.text for each in read(tmp_path / "a.xlsx", account)] == ["a", "12.5%"]
+    assert not account.broken
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding"), [("Where is the café?", "cp1252"), ("Где находится ближайшее кафе?", "cp1251")]
+)
+def test_the_likely_encoding_of_a_saved_sheet_is_named(tmp_path, text, encoding):
+    (tmp_path / "a.csv").write_text(f"text\n{text}\n{text}\n", encoding=encoding)
+    account = Account()
+    read(tmp_path / "a.csv", account)
+    assert list(account.other_encodings.values()) == [encoding]

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from tokenmill.data.formats.encodings import encoding_of
+from tokenmill.data.formats.encodings import guess_file_encoding
 from tokenmill.data.formats.progress import ReadProgress
 from tokenmill.errors import FormatError, TokenmillError
 from tokenmill.executors.job import Job, Piece
@@ -139,7 +139,7 @@ class Account:
             and replaced.valid < _MIN_VALID * replaced.errors
             and replaced.texts > _MAX_INVALID_SHARE * num_documents
         ):
-            self.other_encodings[piece.url] = encoding_of(replaced.sample, None)
+            self.other_encodings[piece.url] = guess_file_encoding(replaced.sample)
 
     def replace(self, data: bytes, text: str) -> None:
         """Record that ``data`` is invalid UTF-8 and was decoded to ``text`` with U+FFFD."""

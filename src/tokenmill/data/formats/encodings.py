@@ -81,6 +81,12 @@ def encoding_of(payload: bytes, charset: str | None) -> str:
     return declared[0] if declared else _DEFAULT
 
 
+def guess_file_encoding(sample: bytes) -> str:
+    """Return the likely encoding of a file that is not UTF-8; the usual one, if that gives the same text."""
+    guess = encoding_of(sample, None)
+    return _DEFAULT if _decode(sample, guess) == _decode(sample, _DEFAULT) else guess
+
+
 def _utf8(payload: bytes) -> str | None:
     try:
         return decode_utf8(payload)

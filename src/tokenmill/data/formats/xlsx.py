@@ -1,4 +1,4 @@
-"""A sheet of an Excel workbook, read by openpyxl and then as the CSV file that it would be saved as."""
+"""A sheet of an Excel workbook, read by openpyxl and then as a CSV file of its unrounded values."""
 
 import contextlib
 import csv
@@ -8,7 +8,7 @@ import re
 import warnings
 import zipfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any, BinaryIO
 
@@ -44,7 +44,7 @@ def read_xlsx(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
         with warnings.catch_warnings():
             # They are about styles, drawings and other parts that hold no cells.
             warnings.filterwarnings("ignore", category=UserWarning, module="openpyxl")
-            csv.writer(text, lineterminator="\n").writerows(_read_rows(content, source))
+            csv.writer(text, lineterminator="\n").writerows(_pad_rows(list(_read_rows(content, source))))
     except _DAMAGE as error:
         raise InputError(
             "a workbook cannot be read",
@@ -75,6 +75,13 @@ def _read_rows(content: bytes, source: ReadContext) -> Iterator[list[str]]:
                 yield []
             else:
                 yield [_as_text(cell) for cell in cells]
+
+
+def _pad_rows(rows: Sequence[list[str]]) -> Iterator[list[str]]:
+    """Yield rows of one width, as Excel saves them, so that a remark beside the table breaks no row."""
+    width = max((index + 1 for row in rows for index, cell in enumerate(row) if cell), default=0)
+    for row in rows:
+        yield row[:width] + [""] * (width - len(row))
 
 
 def _choose_sheet(workbook: Any, source: ReadContext) -> str:
@@ -124,6 +131,7 @@ def _as_text(cell: Any) -> str:
 
 
 def _format_number(value: float, number_format: str) -> str:
+    """Return a number with its percent sign or leading zeros, but not rounded as the cell shows it."""
     if number_format.endswith("%"):
         return f"{100 * value:.15g}%"
     if not isinstance(value, int):
