@@ -27,6 +27,7 @@ from tokenmill.html import units
 from tokenmill.object_store.confinement import confined_to
 from tokenmill.training.monitoring.status import StatusWriter
 from tokenmill.ui.app import make_app
+from tokenmill.ui.catalog import RunCatalog
 from tokenmill.ui.query import Query
 from tokenmill.ui.series import read_options
 
@@ -133,6 +134,17 @@ def test_the_list_has_results_and_the_options_that_differ(runs):
     assert "base model" not in listed
     assert "jobs.train.config.schedule.peak_learning_rate 0.01 " in options
     assert "inputs.documents" in options
+
+
+def test_the_list_has_sizes_and_measures_few_files_at_once(copy, monkeypatch):
+    files = [path for path in copy.rglob("*") if path.is_file() and not path.is_symlink()]
+    with serving(copy.parent) as get:
+        assert f" {units.size(sum(path.stat().st_size for path in files))} " in words(get("view"))
+    monkeypatch.setattr("tokenmill.ui.catalog.MAX_MEASURED_FILES", 2)
+    catalog = RunCatalog([str(copy)])
+    urls = [folder.url for folder in folders_of(str(copy)).values()][:2]
+    assert list(catalog.sizes(urls)) == urls[:1]
+    assert [use.describe()[:5] for use in catalog.sizes(urls).values()] == ["over "] * 2
 
 
 def test_the_last_heldout_loss_is_found_in_the_end_of_a_long_curve(copy, monkeypatch):

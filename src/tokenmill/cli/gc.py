@@ -3,7 +3,7 @@
 import os
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from typing import Annotated, Any
 
 import typer
@@ -36,12 +36,17 @@ _MAX_SHOWN = 5
 
 @dataclass(frozen=True, kw_only=True)
 class _Request:
-    """The options that apply to each run."""
+    """The options that apply to each run, and what is known across the runs."""
 
     dry_run: bool
     release: bool
     superseded: bool
     placement: PlacementOptions
+    read: disk.ReadResults
+    removed: disk.DiskMeter = field(default_factory=disk.DiskMeter)
+    """The imports and superseded jobs that go; a file with several names is freed with the last."""
+    kept: disk.DiskMeter = field(default_factory=disk.DiskMeter)
+    """The superseded jobs that stay for lack of the option."""
 
 
 @command
@@ -64,23 +69,30 @@ def gc(
     output: Output,
 ) -> None:
     """Remove files left by dead attempts, fold the records and logs of finished shards, and show sizes."""
-    request = _Request(dry_run=dry_run, release=release, superseded=superseded, placement=placement)
-    urls = [] if is_run(storage.absolute(run_dir)) else find_runs([run_dir], print_warning)
+    problems: list[str] = []
+    urls = [] if is_run(storage.absolute(run_dir)) else find_runs([run_dir], problems.append)
+    for problem in problems:
+        print_warning(problem)
+    read = disk.ReadResults(urls or [storage.absolute(run_dir)], problems, print_warning)
+    request = _Request(
+        dry_run=dry_run, release=release, superseded=superseded, placement=placement, read=read
+    )
     with collect_left() as left:
         results, failures = _collect_runs(urls, request) if urls else ([_collect_run(run_dir, request)], {})
+    total = _add_sizes(results)
     value = results[0] if not urls else {"dry_run": dry_run, "runs": results, "failures": failures}
     value["left"] = [asdict(file) for file in left.values()]
     caches = {} if output.quiet else disk.measure_caches()
-    value["caches"] = caches
+    value["caches"] = {folder: use.num_bytes for folder, use in caches.items()}
     quiet = "\n".join(orphan["url"] for result in results for orphan in result["orphans"])
-    output.show(value, lambda: _print_results(results, caches, request, run_dir), quiet=quiet)
+    output.show(value, lambda: _print_results(results, total, caches, request, run_dir), quiet=quiet)
     _warn_of_left(left.values())
     if failures:
         raise typer.Exit(1)
 
 
 def _collect_runs(urls: Sequence[str], request: _Request) -> tuple[list[dict[str, Any]], dict[str, str]]:
-    """Return the result of each run, and by their URLs the errors of those that were passed over."""
+    """Return the result of each run, and by their URLs the errors of those that were skipped."""
     results = []
     failures = {}
     for url in urls:
@@ -88,7 +100,7 @@ def _collect_runs(urls: Sequence[str], request: _Request) -> tuple[list[dict[str
             results.append(_collect_run(url, request))
         except TokenmillError as error:
             failures[url] = str(error)
-            print_warning(f"warning: {url} is passed over: {error}")
+            print_warning(f"warning: {url} is skipped: {error}")
     return results, failures
 
 
@@ -96,23 +108,16 @@ def _collect_run(run_dir: str, request: _Request) -> dict[str, Any]:
     """Remove what is asked for in one run, and return that as plain values."""
     run = read_run(run_dir)
     dry_run = request.dry_run
-    released: list[ReleasedPort] = []
     executor = make_idle_executor(load_placement(run_dir, request.placement))
-    if request.release:  # first: under a full quota it makes room for the archives
-        confirm_run(run_dir)  # the entries are imported
-        with use_repeated_modules(run_dir):
-            jobs = with_release(recipes.recipe_of_run(run["recipe"], locate_run_file(run_dir))).jobs
-            released = release_ports(run_dir, disk.with_released_imports(jobs, run_dir), dry_run=dry_run)
-        for each in () if dry_run else released:
-            folders_of(run_dir)[each.job].upgrade()
+    # First, since under a full quota it makes room for the archives.
+    released = _release(run_dir, run["recipe"], request) if request.release else []
     orphans = collect(run_dir, executor, dry_run=dry_run)
     counts = {f"{each.job}.{each.port}": (each.num_files, each.num_bytes) for each in released}
     counts |= totals(orphans)
     earlier = _collect_superseded(run_dir, request, executor)
     if request.superseded:
-        for url, use in earlier.items():
-            counts[f"superseded {url.rpartition('/')[2]}"] = (use.num_files, use.num_bytes - use.shared_bytes)
-    use = disk.measure_folders([storage.absolute(run_dir)])
+        for each in earlier:
+            counts[f"superseded {each['url'].rpartition('/')[2]}"] = (each["num_files"], each["freed_bytes"])
     return {
         "run": run_dir,
         "dry_run": dry_run,
@@ -121,31 +126,67 @@ def _collect_run(run_dir: str, request: _Request) -> dict[str, Any]:
         "kinds": counts,
         "released": [asdict(each) for each in released],
         "orphans": [asdict(orphan) for orphan in orphans],
-        "superseded": [{"url": url, **asdict(each)} for url, each in earlier.items()],
-        "size": asdict(use) if storage.is_local(run_dir) else None,
+        "superseded": earlier,
     }
 
 
-def _collect_superseded(run_dir: str, request: _Request, executor: Executor) -> dict[str, disk.DiskUse]:
-    """Return the size of each superseded job by its folder, and remove these if that is asked for."""
+def _add_sizes(results: Sequence[dict[str, Any]]) -> disk.DiskUse:
+    """Give each result the ``size`` of its run, and return that of all; each file is measured once."""
+    total = disk.DiskMeter()
+    for result in results:
+        url = storage.absolute(result["run"])
+        result["size"] = asdict(disk.measure_folders([url], also=total)) if storage.is_local(url) else None
+    return total.total()
+
+
+def _release(run_dir: str, recipe: Mapping[str, Any], request: _Request) -> list[ReleasedPort]:
+    """Release intermediate results and imports, and return them with the bytes that this frees."""
+    confirm_run(run_dir)  # the entries are imported
+    with use_repeated_modules(run_dir):
+        jobs = with_release(recipes.recipe_of_run(recipe, locate_run_file(run_dir))).jobs
+        jobs = disk.with_released_imports(jobs, run_dir, request.read)
+        imports = disk.stat_imported_weights(run_dir)
+        ports = release_ports(run_dir, jobs, dry_run=request.dry_run)
+    released = []
+    for port in ports:
+        if not request.dry_run:
+            folders_of(run_dir)[port.job].upgrade()
+        files = imports.get(f"{port.job}.{port.port}", ())
+        shared = sum(status.st_size - request.removed.add(status) for status in files)
+        released.append(replace(port, num_bytes=max(0, port.num_bytes - shared)))
+    return released
+
+
+def _collect_superseded(run_dir: str, request: _Request, executor: Executor) -> list[dict[str, Any]]:
+    """Return the folder and the size of each superseded job, and remove these if that is asked for."""
     if not storage.is_local(run_dir):
         if request.superseded:
             print_warning(f"warning: --superseded removes nothing on an object store: {run_dir}")
-        return {}
-    folders = disk.find_superseded(run_dir)
-    sizes = {folder.url: disk.measure_folders([folder.url]) for folder in folders}
+        return []
+    folders = disk.find_superseded(run_dir, request.read)
     if request.superseded and not all(has_manifest(each.url) for each in folders_of(run_dir).values()):
         print_warning(f"warning: the superseded results of {run_dir} stay until the run is complete")
     if request.superseded and folders and not request.dry_run:
         confirm_run(run_dir)
         refuse_live(run_dir, folders, executor)
+    meter = request.removed if request.superseded else request.kept
+    sizes = []
+    for folder in folders:
+        before = meter.total().freed_bytes
+        use = disk.measure_folders([folder.url], also=meter)
+        sizes.append({"url": folder.url, **asdict(use), "freed_bytes": meter.total().freed_bytes - before})
+    if request.superseded and not request.dry_run:
         for folder in reversed(folders):
             disk.remove_job(folder)
     return sizes
 
 
 def _print_results(
-    results: Sequence[Mapping[str, Any]], caches: Mapping[str, int], request: _Request, run_dir: str
+    results: Sequence[Mapping[str, Any]],
+    total: disk.DiskUse,
+    caches: Mapping[str, disk.DiskUse],
+    request: _Request,
+    run_dir: str,
 ) -> None:
     removed = "would be removed" if request.dry_run else "removed"
     if [result["run"] for result in results] == [run_dir]:
@@ -158,18 +199,17 @@ def _print_results(
             (_label(each["run"]), units.size(each["bytes"]), _size_label(each["size"])) for each in results
         ]
         print_table(["run", removed, "size now"], rows)
-    use = disk.measure_folders(storage.absolute(result["run"]) for result in results)
-    if use.num_files:
-        print(f"on disk now: {_size_label(asdict(use))}")
+    if total.num_files:
+        print(f"on disk now: {_size_label(asdict(total))}")
     earlier = [each for result in results for each in result["superseded"]]
-    size = units.size(sum(each["num_bytes"] - each["shared_bytes"] for each in earlier))
+    size = units.size(sum(each["freed_bytes"] for each in earlier))
     if earlier and request.superseded:
         print(f"superseded results ({size}) come back only if their options and input files are run again")
     elif earlier:
         fix = f"tokenmill gc {shlex.quote(run_dir)} --superseded"
         print(f"superseded results take {size}; to delete them for good: {fix}")
-    for folder, num_bytes in caches.items():
-        print(f"cache, which gc leaves alone: {units.size(num_bytes)} in {folder}")
+    for folder, use in caches.items():
+        print(f"cache, which gc leaves alone: {use.describe()} in {folder}")
 
 
 def _label(url: str) -> str:

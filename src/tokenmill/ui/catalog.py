@@ -1,9 +1,11 @@
 """The runs below the served folders. A request names a run of this list, and never a path."""
 
-from collections.abc import Sequence
+import time
+from collections.abc import Iterable, Sequence
 
 from tokenmill import storage
 from tokenmill.errors import InputError
+from tokenmill.operations.runs.disk import MAX_MEASURED_FILES, DiskUse, measure_folders
 from tokenmill.operations.runs.listing import RunSummary, RunWatch, find_runs, poll_all
 from tokenmill.ui.caching import Polled, RecentResults, poll_seconds
 from tokenmill.ui.open_run import OpenRun
@@ -15,6 +17,8 @@ __all__: list[str] = []
 
 MAX_COMPARED_RUNS = 32
 _NUM_STAGES = 200
+_SIZE_SECONDS = 60.0
+"""Time after which a size is measured again; ``gc`` changes that of a complete run too."""
 
 
 class RunCatalog:
@@ -26,6 +30,7 @@ class RunCatalog:
         self._summaries = Polled(self._summarize, poll_seconds(*self.folders))
         self._watches: dict[str, RunWatch] = {}
         self._facts: dict[str, tuple[object, RunFacts]] = {}
+        self._sizes: dict[str, tuple[float, DiskUse]] = {}
         self._open = RecentResults(MAX_COMPARED_RUNS)
 
     def summaries(self) -> dict[str, RunSummary]:
@@ -41,6 +46,22 @@ class RunCatalog:
         if known is None or known[0] != version:
             known = self._facts[run.url] = (version, RunFacts() if run.problem else read_facts(run.url))
         return known[1]
+
+    def sizes(self, urls: Iterable[str]) -> dict[str, DiskUse]:
+        """Return the size on disk of those local runs that have been measured, by their URLs.
+
+        One call measures a bounded number of files, oldest measurements first; later calls do the rest.
+        """
+        now = time.monotonic()
+        due = {url: self._sizes[url][0] if url in self._sizes else 0.0 for url in urls}
+        num_files = 0
+        for url in sorted(due, key=due.__getitem__):
+            if due[url] > now or num_files >= MAX_MEASURED_FILES:
+                break
+            use = measure_folders([url], MAX_MEASURED_FILES)
+            self._sizes[url] = (now + _SIZE_SECONDS, use)
+            num_files += use.num_files
+        return {url: self._sizes[url][1] for url in due if url in self._sizes and storage.is_local(url)}
 
     def runs(self, query: Query) -> list[OpenRun]:
         """Return the runs that a query names, at least one.

@@ -43,13 +43,23 @@ JOB_FILE = "|".join(
         r"submissions/[^/]+/[^/]+\.out",  # a custom executor chooses the name
         r"exchange/[^/]+/(.+\.json|.*round-\d+/\d+\.bin)",
         r"flight_recorder/[^/]+/rank_\d+",
-        rf"progress/(step-\d+|merged-\d+(\.[0-9a-f]+)?)/{CHECKPOINT_FILE}",
+        rf"progress/((step|best)-\d+|merged-\d+(\.[0-9a-f]+)?)/{CHECKPOINT_FILE}",
         r"progress/(scored|written)/\d+/[\w-]+-\d+\.jsonl",
         r"(save|skip)-[0-9a-f]+\.request",
         r"(.+/)?\.[^/]+\.[0-9a-f]+\.partial",
     ]
 )
 """Pattern of the paths below a job's folder that tokenmill writes and later removes."""
+ANY_JOB_FILE = "|".join(
+    [
+        JOB_FILE,
+        r"(attempts|curves|done|exchange|flight_recorder|folded|heartbeats|leases|logs|progress)/.+",
+        r"(quarantine|released|status|submissions|verdicts|withdrawn)/.+",
+        r"(cancelled|forgiven|last_failure|last_modules|manifest|modules|now|pause|stall|starts)\.json",
+        r"job\.yaml|plan\.jsonl",
+    ]
+)
+"""The same with the records, which are removed only with their whole job; see ``ledger``."""
 RECORDED_OUTPUT = rf"(?=data/)({JOB_FILE})|progress/.+"
 """Pattern of the paths in a commit record; an entry chooses the names of the files that it adopts."""
 FOREIGN = "tokenmill does not write such a file"

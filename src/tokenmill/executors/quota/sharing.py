@@ -40,7 +40,7 @@ def share_file(url: str, job_url: str, sha256: str) -> str:
 def _link_if_equal(own: Path, other: str, sha256: str) -> bool:
     ours = own.stat()
     theirs = os.lstat(other)
-    # Nobody may get access to a run's weights, or a way to change them, that the run did not give them.
+    # A link must not give other users more access to a run's weights than the run's own copy does.
     keys = ("st_dev", "st_size", "st_uid", "st_gid", "st_mode")
     if ours.st_ino == theirs.st_ino or any(getattr(ours, key) != getattr(theirs, key) for key in keys):
         return False

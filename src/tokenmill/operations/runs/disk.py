@@ -1,16 +1,17 @@
-"""The disk that runs and caches take, and the large files that ``gc`` removes only on request.
+"""The disk usage of runs and caches, and the large files that ``gc`` removes only on request.
 
 imports               come back from their model when a job needs them
 superseded results    of jobs with earlier options or inputs; they may never come back
 """
 
 import contextlib
+import functools
 import glob
 import itertools
 import os
 import re
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from tokenmill import storage
@@ -22,38 +23,16 @@ from tokenmill.executors.job import Job
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.quota.release import references_of
-from tokenmill.executors.quota.removal import JOB_FILE, Remover
+from tokenmill.executors.quota.removal import ANY_JOB_FILE, Remover
 from tokenmill.executors.record.files import has_manifest, is_job
 from tokenmill.executors.run_state import folders_of, read_run, skip_if_damaged
-from tokenmill.object_store.names import JOB_YAML, MANIFEST_JSON, RUN_JSON
+from tokenmill.html import units
+from tokenmill.object_store.names import MANIFEST_JSON, RUN_JSON
 
 __all__: list[str] = []
 
-_RECORD_FOLDERS = (
-    *(
-        "attempts",
-        "curves",
-        "done",
-        "exchange",
-        "flight_recorder",
-        "folded",
-        "heartbeats",
-        "leases",
-        "logs",
-        "progress",
-    ),
-    *("quarantine", "released", "status", "submissions", "verdicts", "withdrawn"),
-)
-_RECORD_FILES = r"(cancelled|forgiven|last_failure|last_modules|modules|now|pause|starts)\.json|plan\.jsonl"
-_OWN_FILE = "|".join(
-    [
-        JOB_FILE,
-        rf"({'|'.join(_RECORD_FOLDERS)})/.+",
-        _RECORD_FILES,
-        *map(re.escape, (JOB_YAML, MANIFEST_JSON)),
-    ]
-)
-"""Pattern of the paths that tokenmill writes below a job's folder."""
+MAX_MEASURED_FILES = 5000
+"""Of a cache, or of a run in a list, which must stay quick on a parallel file system."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,22 +43,74 @@ class DiskUse:
     shared_bytes: int
     """Of these, the bytes of files that have another name elsewhere, and are freed with the last."""
     num_files: int
+    is_partial: bool = False
+    """True if there are more files than were measured."""
+
+    @property
+    def freed_bytes(self) -> int:
+        """The bytes that removing these files would free."""
+        return self.num_bytes - self.shared_bytes
+
+    def describe(self) -> str:
+        """Return the size as text."""
+        prefix = "over " if self.is_partial else ""
+        return prefix + units.size(self.num_bytes)
 
 
-def measure_folders(urls: Iterable[str], max_files: int | None = None) -> DiskUse:
-    """Return the size of local folders, or of their first ``max_files`` files; links are not followed."""
-    num_bytes = 0
-    num_files = 0
-    linked: dict[tuple[int, int], tuple[int, int]] = {}
+class DiskMeter:
+    """Adds up the sizes of files, of which some may be hard links to others."""
+
+    def __init__(self) -> None:
+        self._num_bytes = 0
+        self._num_files = 0
+        self._shared: dict[tuple[int, int], tuple[int, int]] = {}
+        """Device and inode -> the number of names that have not been added, and the size."""
+
+    def add(self, status: os.stat_result) -> int:
+        """Add a name of a file; return the bytes that are freed if it goes after all that were added."""
+        key = (status.st_dev, status.st_ino)
+        self._num_files += 1
+        if key not in self._shared:
+            self._num_bytes += status.st_size
+        num_names, _ = self._shared.pop(key, (status.st_nlink, 0))
+        if num_names <= 1:
+            return status.st_size
+        self._shared[key] = (num_names - 1, status.st_size)
+        return 0
+
+    def total(self) -> DiskUse:
+        """Return the size of all that was added."""
+        shared = sum(size for _, size in self._shared.values())
+        return DiskUse(num_bytes=self._num_bytes, shared_bytes=shared, num_files=self._num_files)
+
+
+def measure_folders(
+    urls: Iterable[str], max_files: int | None = None, also: DiskMeter | None = None
+) -> DiskUse:
+    """Return the size of local folders, or of their first ``max_files`` files; links are not followed.
+
+    The files are added to the meter ``also`` too.
+    """
+    meter = DiskMeter()
     files = (each for url in urls if storage.is_local(url) for each in _stat_files(url))
     for status in itertools.islice(files, max_files):
-        num_files += 1
-        key = (status.st_dev, status.st_ino)
-        num_bytes += 0 if key in linked else status.st_size
-        if status.st_nlink > 1:
-            linked[key] = (linked.get(key, (status.st_nlink,))[0] - 1, status.st_size)
-    shared = sum(size for num_elsewhere, size in linked.values() if num_elsewhere)
-    return DiskUse(num_bytes=num_bytes, shared_bytes=shared, num_files=num_files)
+        meter.add(status)
+        if also is not None:
+            also.add(status)
+    return replace(meter.total(), is_partial=next(files, None) is not None)
+
+
+def stat_imported_weights(run_url: str) -> dict[str, list[os.stat_result]]:
+    """Return the status of the files of each import of a local run, by its job and port."""
+    found: dict[str, list[os.stat_result]] = {}
+    folders = folders_of(run_url) if storage.is_local(run_url) else {}
+    for name, folder in folders.items():
+        manifest = folder.manifest()
+        for output in manifest["outputs"] if manifest and _is_import(folder.job) else ():
+            with contextlib.suppress(OSError):  # it is released already
+                status = os.lstat(storage.local_path(folder.at(output["path"])))
+                found.setdefault(f"{name}.{output['name'].partition('/')[0]}", []).append(status)
+    return found
 
 
 def _stat_files(url: str) -> Iterator[os.stat_result]:
@@ -91,23 +122,64 @@ def _stat_files(url: str) -> Iterator[os.stat_result]:
                 yield status
 
 
-def measure_caches() -> dict[str, int]:
-    """Return the bytes of tokenmill's cache and the Hub's by their folders, if these hold anything."""
+def measure_caches() -> dict[str, DiskUse]:
+    """Return the size of tokenmill's cache and the Hub's by their folders, if these hold anything."""
     home = variable("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     hub_home = variable("HF_HOME") or os.path.join(home, "huggingface")
     folders = [os.path.join(home, "tokenmill"), variable("HF_HUB_CACHE") or os.path.join(hub_home, "hub")]
-    sizes = {folder: measure_folders([os.path.expanduser(folder)]).num_bytes for folder in folders}
-    return {folder: size for folder, size in sizes.items() if size}
+    sizes = {folder: measure_folders([os.path.expanduser(folder)], MAX_MEASURED_FILES) for folder in folders}
+    return {folder: use for folder, use in sizes.items() if use.num_bytes}
 
 
-def with_released_imports(jobs: Iterable[Job], run_url: str) -> tuple[Job, ...]:
+class ReadResults:
+    """The job folders that some runs, and the runs beside each, have as inputs; read when first needed."""
+
+    def __init__(self, run_urls: Sequence[str], problems: Sequence[str], warn: Callable[[str], None]) -> None:
+        """``problems`` are the reasons why ``run_urls`` may lack runs."""
+        self._run_urls = run_urls
+        self._problems = list(problems)
+        self._warn = warn
+
+    @functools.cached_property
+    def folders(self) -> frozenset[str] | None:
+        """Their real paths; None, after a warning, if a run cannot be read and so may need any."""
+        parents = {os.path.dirname(_real(url)) for url in self._run_urls if storage.is_local(url)}
+        patterns = (os.path.join(glob.escape(parent), "*", RUN_JSON) for parent in parents)
+        beside = {os.path.dirname(path) for pattern in patterns for path in glob.glob(pattern)}
+        found: set[str] = set()
+        for url in sorted(beside | set(map(_real, self._run_urls))):
+            try:
+                found |= _find_input_folders(url)
+            except (TokenmillError, OSError, LookupError, TypeError, ValueError, AttributeError):
+                self._problems.append(f"the {RUN_JSON} of {url} cannot be read")
+        for problem in self._problems:
+            self._warn(
+                f"warning: imports and superseded results stay, since an unknown run may read them: "
+                f"{problem}. Repair that folder, or move it elsewhere"
+            )
+        return None if self._problems else frozenset(found)
+
+
+def _find_input_folders(run_url: str) -> set[str]:
+    run = read_run(run_url)
+    if "tokenmill" not in run and "recipe" not in run:  # another program's
+        return set()
+    urls = [result["folder"] for result in run["recipe"].get("results", {}).values()]
+    urls += [url for given in run["recipe"]["inputs"].values() for url in given]
+    matches = (re.match(r".*/jobs/[^/]+", _real(url)) for url in urls)
+    return {match[0] for match in matches if match}
+
+
+def with_released_imports(jobs: Iterable[Job], run_url: str, read: ReadResults) -> tuple[Job, ...]:
     """Return the jobs with the weights of those imports released that are no result and can be made again."""
     folders = folders_of(run_url)
     models = [name for name, folder in folders.items() if _has_port(folder, "checkpoint")]
     # The last checkpoint is the run's model, and an unmerged adapter is of no use without its base.
     imports = [name for name in models[:-1] if _is_import(folders[name].job)]
-    needed = _find_read_by_others(run_url) if imports else set()
-    for folder in folders.values() if imports else ():
+    if not imports or read.folders is None:
+        return tuple(jobs)
+    needed = set(read.folders)
+    for folder in folders.values():
         if _has_port(folder, "adapter") and not _has_port(folder, "checkpoint"):
             needed |= {_real(source.folder) for source in folder.sources.values() if source.folder}
     free = [name for name in imports if _real(folders[name].url) not in needed and _has_source(folders[name])]
@@ -135,23 +207,7 @@ def _real(url: str) -> str:
     return os.path.realpath(storage.local_path(url)) if storage.is_local(url) else url
 
 
-def _find_read_by_others(run_url: str) -> set[str]:
-    """Return the job folders that the runs beside a run have as inputs."""
-    if not storage.is_local(run_url):
-        return set()
-    parent = glob.escape(os.path.dirname(_real(run_url)))
-    found = set()
-    for path in glob.glob(os.path.join(parent, "*", RUN_JSON)):
-        with contextlib.suppress(TokenmillError, OSError, KeyError):  # another program's, or another user's
-            recipe = read_run(os.path.dirname(path))["recipe"]
-            urls = [result["folder"] for result in recipe.get("results", {}).values()]
-            urls += [url for given in recipe["inputs"].values() for url in given]
-            matches = (re.match(r".*/jobs/[^/]+", _real(url)) for url in urls)
-            found |= {match[0] for match in matches if match}
-    return found
-
-
-def find_superseded(run_url: str) -> list[JobFolder]:
+def find_superseded(run_url: str, read: ReadResults) -> list[JobFolder]:
     """Return the folders of a run's jobs with earlier options or inputs that nothing needs any more.
 
     There are none while a job is incomplete: it may continue from them, and they may hold the only model.
@@ -159,10 +215,10 @@ def find_superseded(run_url: str) -> list[JobFolder]:
     current = folders_of(run_url).values()
     jobs_url = storage.join(storage.absolute(run_url), "jobs")
     names = set(storage.list_names(jobs_url)) - {folder.url.rpartition("/")[2] for folder in current}
-    if not names or not all(has_manifest(folder.url) for folder in current):
+    if not names or not all(has_manifest(folder.url) for folder in current) or read.folders is None:
         return []
     folders = [JobFolder(storage.join(jobs_url, name)) for name in sorted(names)]
-    needed = _find_read_by_others(run_url)
+    needed = set(read.folders) & {_real(folder.url) for folder in folders}
     for url in [*(folder.url for folder in current), *needed]:
         with skip_if_damaged(url):
             paths = [os.path.normpath(each["path"]).split("/") for each in references_of(url)]
@@ -172,7 +228,7 @@ def find_superseded(run_url: str) -> list[JobFolder]:
 
 def remove_job(folder: JobFolder) -> None:
     """Remove a local job's folder, commits first, so that no interruption leaves it complete but empty."""
-    remover = Remover(folder.url, _OWN_FILE)
+    remover = Remover(folder.url, ANY_JOB_FILE)
     if remover.is_inside() and remover.remove(MANIFEST_JSON):
         for name in ("done", "progress", "data"):
             remover.remove_tree(name)

@@ -7,14 +7,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 
 from tokenmill.html import units
-from tokenmill.operations.runs.disk import measure_folders
+from tokenmill.operations.runs.disk import MAX_MEASURED_FILES, measure_folders
 from tokenmill.operations.runs.listing import RunSummary
 from tokenmill.operations.tables import print_table
 
 __all__ = ["live_runs", "print_runs", "run_label"]
-
-_MAX_MEASURED_FILES = 5000
-"""A list of runs must stay quick on a parallel file system; ``gc`` measures all files."""
 
 
 def run_label(summary: RunSummary) -> str:
@@ -23,11 +20,8 @@ def run_label(summary: RunSummary) -> str:
 
 
 def _describe_size(url: str) -> str:
-    use = measure_folders([url], _MAX_MEASURED_FILES)
-    if not use.num_bytes:
-        return ""
-    prefix = "over " if use.num_files == _MAX_MEASURED_FILES else ""
-    return prefix + units.size(use.num_bytes)
+    use = measure_folders([url], MAX_MEASURED_FILES)
+    return use.describe() if use.num_bytes else ""
 
 
 def print_runs(summaries: Sequence[RunSummary]) -> None:

@@ -22,6 +22,7 @@ _MAX_OPTIONS = 4
 _MAX_KEY = 24
 _MAX_VALUE = 28
 _OPTIONS = "options that differ"
+_SIZE = "on disk"
 _COLUMNS: dict[str, Callable[[RunSummary], Any]] = {
     "run": lambda run: run.url.casefold(),
     "state": lambda run: run.state,
@@ -92,10 +93,14 @@ def _table(catalog: RunCatalog, runs: Mapping[str, RunSummary], order: str, quer
         name: _cells(name, run, facts[name]) | _fact_cells(name, facts[name], differences[run.recipe])
         for name, run in runs.items()
     }
-    further = [column for column in (*_FACT_COLUMNS, _OPTIONS) if any(row[column] for row in cells.values())]
+    sizes = catalog.sizes(run.url for run in runs.values())
+    for name, run in runs.items():
+        cells[name][_SIZE] = sizes[run.url].describe() if run.url in sizes else ""
+    unsorted = (_OPTIONS, _SIZE)
+    further = [column for column in (*_FACT_COLUMNS, *unsorted) if any(row[column] for row in cells.values())]
     *first, usage, started = _COLUMNS
     columns = [*first, *further, usage, started]
-    heads = ["", *(column if column == _OPTIONS else _heading(column, order, query) for column in columns)]
+    heads = ["", *(column if column in unsorted else _heading(column, order, query) for column in columns)]
     return table(heads, ([row[""], *(row[column] for column in columns)] for row in cells.values()), "runs")
 
 
