@@ -9,6 +9,8 @@ from typer.testing import CliRunner
 
 from tokenmill.cli import app
 from tokenmill.data.readers import read_documents
+from tokenmill.executors.inputs.edits import SHIPPED_FILES
+from tokenmill.executors.inputs.finder import HOME
 from tokenmill.executors.job import Piece
 from tokenmill.executors.run_state import folders_of
 
@@ -84,7 +86,8 @@ def test_resume_keeps_checkpoints_and_no_deleted_work_is_returned_to(rows):
     (folder / "manifest.json").unlink()
     (folder / "progress/step-000001").mkdir(parents=True)
     rows.write_text("text\ntwo\n")
-    assert "resume run --keep-old-inputs" in invoke("resume run", code=1)
+    assert "put them back" in invoke("resume run", code=1)
+    assert "still need its earlier files" in invoke("resume run --keep-old-inputs", code=1)
     invoke(RUN)
     invoke("gc run --superseded")
     assert "no work on the earlier files" in invoke("resume run --keep-old-inputs", code=1)
@@ -114,6 +117,75 @@ def test_a_large_input_keeps_its_work(rows, monkeypatch, caplog):
     rows.write_text("text\none\ntwo\n")
     assert "finished work is kept" in invoke(RUN) + caplog.text
     assert texts() == ["one"]
+
+
+def test_an_input_that_is_cut_down_is_followed_again(rows, monkeypatch, caplog):
+    monkeypatch.setattr("tokenmill.executors.inputs.edits.MAX_SMALL_BYTES", 10)
+    rows.write_text("text\none\ntwo\n")
+    invoke(RUN)
+    rows.write_text("text\nnew\n")
+    Path(folders_of("run")["first"].at("manifest.json")).unlink()
+    assert "resume run --keep-old-inputs" in invoke("resume run", code=1)
+    invoke("resume run --keep-old-inputs")
+    invoke(RUN)
+    assert texts() == ["new"]
+    rows.write_text("text\nanother large one\n")
+    assert "finished work is kept" in invoke(RUN) + caplog.text
+
+
+def test_no_work_on_new_rows_is_stored_as_that_of_the_old(rows):
+    invoke(RUN)
+    rows.write_text("text\ntwo\n")
+    changed = f"{RUN} --set jobs.first.config.reader.id_key=k"
+    assert "still need its earlier files" in invoke(f"{changed} --keep-old-inputs", code=1)
+    released = Path(folders_of("run")["first"].at("released/documents.json"))
+    released.parent.mkdir()
+    released.write_text('{"is_whole": true}')
+    remade = f"{RUN} --set jobs.first.keep=[documents] --keep-old-inputs"
+    assert "still need its earlier files" in invoke(remade, code=1)
+    rows.write_text("text\none\n")
+    invoke(changed)
+    assert texts() == ["one"]
+
+
+def test_only_the_files_of_tokenmill_count_as_shipped(rows, tmp_path):
+    files = [path for name in ("data", "evaluation") for path in (HOME / "configs" / name).rglob("*")]
+    assert {str(path.relative_to(HOME / "configs")) for path in files if path.is_file()} == SHIPPED_FILES
+    (tmp_path / "configs/recipes").mkdir(parents=True)
+    rows.parent.rename("configs/data")
+    invoke(f"{RUN} --set inputs.rows=configs/data/a.csv")
+    Path("configs/data/a.csv").write_text("text\nnewer\n")
+    invoke(f"{RUN} --set inputs.rows=configs/data/a.csv")
+    assert texts() == ["newer"]
+
+
+def test_lock_files_of_spreadsheet_programs_are_no_edit(rows):
+    invoke(RUN)
+    for name in ("~$a.xlsx", ".~lock.a.csv#"):
+        rows.with_name(name).write_bytes(b"\x05owner")
+    assert "changed" not in invoke(RUN)
+    assert texts() == ["one"]
+
+
+def test_gc_keeps_what_a_run_in_another_subfolder_may_read(rows):
+    first = RUN.replace("dir run", "dir runs/a/x")
+    invoke(first)
+    old = Path(folders_of("runs/a/x")["first"].url)
+    invoke(RUN.replace("dir run", "dir runs/b/y") + " --set inputs.rows=runs/a/x:first.documents")
+    rows.write_text("text\ntwo\n")
+    invoke(first)
+    invoke("gc runs --superseded")
+    assert old.exists()
+    Path("runs/b/y/run.json").write_text("{")
+    assert "runs/b/y cannot be read" in invoke("gc runs --superseded", code=1)
+    assert old.exists()
+    Path("runs/b/y").rename("runs/a/y")
+    assert "runs/a/y cannot be read" in invoke("gc runs/a/x --superseded")
+    assert old.exists()
+    Path("runs/a/y/run.json").write_text('{"of": "another program"}')
+    (old / "stall.json").write_text("{}")
+    invoke("gc runs/a/x --superseded")
+    assert not old.exists()
 
 
 def test_a_run_without_digests_follows_an_edit_too(rows, tmp_path, caplog):

@@ -4,7 +4,7 @@ A job's identity has the path of an input. ``run.json`` records the digest of th
 first; once the content is another one, its digest enters the identities too. So a run without edits has the
 identities of earlier releases, and undoing an edit brings the earlier results back.
 
-Large and remote inputs are not read for a digest, and keep their finished work; see ``executors.changes``.
+Large and remote inputs are not hashed, and keep their finished work; see ``executors.changes``.
 """
 
 import hashlib
@@ -22,19 +22,36 @@ from tokenmill.executors.inputs.finder import input_home
 from tokenmill.executors.inputs.listing import list_input, needs_pin
 from tokenmill.executors.job import InputContents, Recipe
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.quota.restore import jobs_to_do
 from tokenmill.executors.record.files import has_manifest, is_job, is_run
 from tokenmill.executors.run_state import folders_of, read_run, skip_if_damaged
+from tokenmill.executors.sources import Source
 
 __all__: list[str] = []
 
 MAX_SMALL_BYTES = 100_000_000
-"""An input of up to so many bytes is read for its digest by every ``run`` and ``resume``."""
+"""An input of up to this size is hashed by every ``run`` and ``resume``."""
 MAX_SMALL_FILES = 1000
 _LARGE = "large"
-"""Stands for the digest of a local input beyond these limits."""
+"""Placeholder for the digest of a local input beyond these limits."""
 _UNKNOWN = "unknown"
-"""Stands for the digest of the content that an earlier release read."""
+"""Placeholder for the digest of the content that an earlier release read."""
 _KEEP_OPTION = "--keep-old-inputs"
+SHIPPED_FILES = frozenset(
+    [
+        "data/quickstart_sources.yaml",
+        "data/rubrics/educational.txt",
+        "data/url_lists/README.md",
+        "data/url_lists/domains.txt",
+        "data/url_lists/hard_words",
+        "data/url_lists/soft_words",
+        "data/url_lists/substrings",
+        "evaluation/capitals.yaml",
+        "evaluation/school.yaml",
+        "evaluation/sums.yaml",
+    ]
+)
+"""The inputs below ``configs`` that an upgrade may change; in a checkout, users add their own files there."""
 
 
 def with_recorded_edits(recipe: Recipe, run_url: str) -> Recipe:
@@ -58,11 +75,11 @@ def follow_edits(
         recipe: a loaded recipe.
         run_dir: its run, which need not exist.
         report: gets a sentence for each input that was edited.
-        keeps_old: keep the work on the earlier content, as for a large input, or return to it.
+        keeps_old: keep the work on the earlier content, or return to it.
         is_resume: the command only continues a run, so it replaces no job whose work may be expensive.
 
     Raises:
-        InputChangedError: it would have to, or there is no earlier work to return to.
+        InputChangedError: it would have to, or the work on the earlier content is missing or unfinished.
     """
     run_url = storage.absolute(run_dir)
     recipe = with_recorded_edits(recipe, run_url)
@@ -78,7 +95,7 @@ def follow_edits(
     for key, (name, paths) in inputs.items():
         digest = digests[key]
         before = recipe.edits.get(key, first.get(key))
-        if not digest or before == _LARGE:
+        if not digest or before == digest == _LARGE:
             continue
         readers = _find_readers(run_url, paths) if digest != before else []
         if before is None:
@@ -88,13 +105,15 @@ def follow_edits(
             if predicates <= {REWRITTEN}:  # a later time may be a copy's, so the job only warns of it
                 continue
         if readers and keeps_old:
+            _refuse_mixed_work(recipe, name, paths, run_url, before)
             report(f"warning: inputs.{name} has changed, and {_KEEP_OPTION} keeps the work on the old files")
             continue
-        verified.append(key)
+        if digest != _LARGE:  # all large contents have this placeholder
+            verified.append(key)
         if digest == before:
             continue
         if is_resume:
-            _refuse_lost_work(name, paths, run_dir)
+            _refuse_lost_work(recipe, name, paths, run_dir, before)
         if readers:
             first.setdefault(key, _UNKNOWN)
             replaced[key] = before or _UNKNOWN
@@ -118,7 +137,7 @@ def _undo_last_edits(
     If an input has been edited since, the user means that edit, and nothing is undone.
     """
     for key, digest in digests.items():
-        if digest and recipe.edits.get(key, first.get(key)) not in (None, _LARGE, digest):
+        if digest and recipe.edits.get(key, first.get(key)) not in (None, digest):
             return recipe, earlier
     inputs = {key: each for key, each in _find_local_inputs(recipe).items() if key in earlier}
     for key in inputs:
@@ -161,8 +180,11 @@ def _find_local_inputs(recipe: Recipe) -> dict[str, tuple[str, tuple[str, ...]]]
 
 
 def _is_shipped(path: str) -> bool:
+    """Return whether a path names only shipped files, of this installation or of another."""
     home, configs, _ = path.rpartition("/configs/")
-    return bool(configs) and (home == str(input_home()) or os.path.isdir(f"{home}/configs/recipes"))
+    if not configs or not (home == str(input_home()) or os.path.isdir(f"{home}/configs/recipes")):
+        return False
+    return all(file.url.removeprefix(f"{home}/configs/") in SHIPPED_FILES for file in list_input(path))
 
 
 def _digest_content(paths: Sequence[str], run_url: str) -> str:
@@ -182,8 +204,8 @@ def _digest_content(paths: Sequence[str], run_url: str) -> str:
     return digest.hexdigest()
 
 
-def _reads(folder: JobFolder, paths: tuple[str, ...]) -> bool:
-    return any(part.paths == paths for source in folder.sources.values() for part in (source, *source.parts))
+def _reads(sources: Mapping[str, Source], paths: tuple[str, ...]) -> bool:
+    return any(part.paths == paths for source in sources.values() for part in (source, *source.parts))
 
 
 def _find_readers(run_url: str, paths: tuple[str, ...]) -> list[JobFolder]:
@@ -193,7 +215,7 @@ def _find_readers(run_url: str, paths: tuple[str, ...]) -> list[JobFolder]:
     for name in storage.list_names(jobs_url):
         folder = JobFolder(storage.join(jobs_url, name))
         with skip_if_damaged(folder.url):
-            if is_job(folder.url) and _reads(folder, paths) and not is_fresh(folder):
+            if is_job(folder.url) and _reads(folder.sources, paths) and not is_fresh(folder):
                 readers.append(folder)
     return readers
 
@@ -208,7 +230,7 @@ def _find_changes(readers: Sequence[JobFolder], paths: tuple[str, ...]) -> set[s
 def _refuse_missing_work(recipe: Recipe, name: str, paths: tuple[str, ...], run_url: str) -> None:
     """Refuse to return to jobs that have no work, since they would take the present files for the old."""
     folders = [node.folder for node in lay_out(recipe, run_url).values()]
-    if not any(is_job(each.url) and _reads(each, paths) and not is_fresh(each) for each in folders):
+    if not any(is_job(each.url) and _reads(each.sources, paths) and not is_fresh(each) for each in folders):
         raise InputChangedError(
             f"the run has no work on the earlier files of inputs.{name} with these options",
             where=", ".join(paths),
@@ -216,17 +238,47 @@ def _refuse_missing_work(recipe: Recipe, name: str, paths: tuple[str, ...], run_
         )
 
 
-def _refuse_lost_work(name: str, paths: tuple[str, ...], run_dir: str) -> None:
+def _find_mixing_jobs(recipe: Recipe, paths: tuple[str, ...], run_url: str, before: str | None) -> list[str]:
+    """Return the jobs that would store work on an input's present files under the digest ``before``.
+
+    Work without a digest may be mixed: it is never verified, so every command warns of its changed files.
+    """
+    if before in (None, _LARGE, _UNKNOWN):
+        return []
+    nodes = lay_out(recipe, run_url)
+    return sorted(job for job in jobs_to_do(nodes) if _reads(nodes[job].sources, paths))
+
+
+def _refuse_mixed_work(
+    recipe: Recipe, name: str, paths: tuple[str, ...], run_url: str, before: str | None
+) -> None:
+    """Refuse to keep the old work while a job still has to read the input."""
+    if jobs := _find_mixing_jobs(recipe, paths, run_url, before):
+        raise InputChangedError(
+            f"inputs.{name} has changed, and jobs still need its earlier files",
+            where=", ".join(paths),
+            expected=f"for {_KEEP_OPTION}, complete results of every job that reads it",
+            got=f"new, changed, unfinished or released: {', '.join(jobs)}",
+            fix=f"put the earlier files back; for the present ones, `tokenmill run` without {_KEEP_OPTION}",
+        )
+
+
+def _refuse_lost_work(
+    recipe: Recipe, name: str, paths: tuple[str, ...], run_dir: str, before: str | None
+) -> None:
     """Refuse to replace a job that has done more than some shards of only this small input."""
     for job, folder in folders_of(run_dir).items():
-        if not _reads(folder, paths) or is_fresh(folder):
+        if not _reads(folder.sources, paths) or is_fresh(folder):
             continue
         has_checkpoints = bool(storage.list_names(folder.at("progress")))
-        if has_manifest(folder.url) or has_checkpoints or len(folder.sources) > 1:
+        if has_manifest(folder.url) or has_checkpoints or len(folder.sources) > 1 or before == _LARGE:
+            keep = f"tokenmill resume {shlex.quote(run_dir)} {_KEEP_OPTION}"
+            if _find_mixing_jobs(recipe, paths, storage.absolute(run_dir), before):
+                keep = "put them back"
             raise InputChangedError(
                 f"inputs.{name} has changed since the job {job} read it",
                 where=", ".join(paths),
                 expected="the files that the run has worked on",
                 fix="for the present files, repeat the command `tokenmill run`; to continue with the work on "
-                f"the earlier ones: tokenmill resume {shlex.quote(run_dir)} {_KEEP_OPTION}",
+                f"the earlier ones: {keep}",
             )
