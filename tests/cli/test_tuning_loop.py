@@ -12,11 +12,13 @@ from safetensors.torch import load_file
 from typer.testing import CliRunner
 
 from tokenmill import checkpoint, recipes
-from tokenmill.api.tuning.threads import count_free_cores, with_threads
+from tokenmill.api.saved_command import describe_command
+from tokenmill.api.tuning.threads import choose_threads, count_free_cores, with_threads
 from tokenmill.cli import app
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.run_state import folders_of
 from tokenmill.models.huggingface.convert import HfModel
+from tokenmill.operations.sweep import summarise_sweep
 
 SETTINGS = [
     "inputs+={model: published, conversations: rows.jsonl}",
@@ -45,6 +47,12 @@ def shard(name):
     return Path(folders_of(f"runs/{name}")["import-model"].at("progress/imported/shard-00000.safetensors"))
 
 
+def count_released_bytes(*words):
+    value = json.loads(invoke("gc", *words, "--release", "--json"))
+    ports = [port for run in value.get("runs", [value]) for port in run["released"]]
+    return sum(port["num_bytes"] for port in ports if port["job"] == "import-model")
+
+
 @pytest.fixture(autouse=True)
 def published(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -60,12 +68,17 @@ def test_a_stopped_run_has_the_model_of_its_newest_checkpoint(lora):
     tune("one", common, "num_steps=1")
     tune("two", common)
     folder = Path(folders_of("runs/two")["sft"].url)
+    manifest = (folder / "manifest.json").read_bytes()
     (folder / "manifest.json").unlink()
     assert "not finished, and the weights are those of step 1 of" in invoke("export", "runs/two", "stopped")
     expected = checkpoint.open_folder("runs/one/latest/sft/checkpoint")
     torch.testing.assert_close(dict(HfModel("stopped").tensors()), expected.tensors())
     assert HfModel("stopped").seq_len == expected.state.context_len
     assert "step 1 of" in invoke("generate", "runs/two", "a")
+    (folder / "manifest.json").write_bytes(manifest)
+    assert "not removed" not in invoke("gc", "runs/two")
+    assert not list(folder.glob("progress/merged-*/*"))
+    (folder / "manifest.json").unlink()
     shutil.rmtree(folder / "progress")
     for words in (("export", "runs/two", "none"), ("generate", "runs/two", "a")):
         printed = invoke(*words, code=1)
@@ -89,8 +102,12 @@ def test_imports_are_shared_and_gc_frees_what_can_go(monkeypatch):
     torch.testing.assert_close(imported, wide, rtol=0, atol=0)
     assert "shared" in invoke("gc", "runs", "--dry-run")
     assert "size" in invoke("status", "runs")
-    monkeypatch.setattr("tokenmill.operations.runs.table._MAX_MEASURED_FILES", 3)
+    monkeypatch.setattr("tokenmill.operations.runs.table.MAX_MEASURED_FILES", 3)
     assert " over " in invoke("status", "runs")
+    size = shard("a").stat().st_size
+    assert size > count_released_bytes("runs/a", "--dry-run")
+    assert size <= count_released_bytes("runs", "--dry-run") < 2 * size
+    assert size > count_released_bytes("runs/a")
     shutil.rmtree("runs/a")
     first = Path(folders_of("runs/b")["sft"].url)
     add_rows(ROWS[:-1])
@@ -130,6 +147,50 @@ def test_threads_are_a_share_of_the_cores_and_no_part_of_identities(monkeypatch,
     monkeypatch.setattr("tokenmill.system.count_cores", lambda: 8)
     monkeypatch.setattr("tokenmill.system.read_core_quota", lambda: 0)
     monkeypatch.setenv("OMP_NUM_THREADS", "3")
-    assert [count_free_cores("sft", given, 0) for given in ([], ["num_threads=1"])] == [3, 0]
+    assert count_free_cores(0) == 3
+
+    def choose(recipe, num_cores, *given):
+        chosen = choose_threads(recipe, "runs/new", describe_command("sft", given), num_cores)
+        return chosen.jobs[-1].resources.threads
+
+    assert [choose(recipe, 3), choose(recipe, 3, "num_threads=1")] == [3, 0]
+    recorded = with_threads(recipe, "runs/new", 8)
+    assert [choose(recorded, 0), choose(recorded, 0, "jobs.sft.resources.threads=8")] == [0, 8]
     tune("begun")
     assert threads(recipe, "runs/begun") == [3]
+
+
+def test_resume_chooses_threads_anew_until_a_job_has_begun(monkeypatch):
+    monkeypatch.setattr("tokenmill.system.count_cores", lambda: 8)
+    monkeypatch.setattr("tokenmill.system.read_core_quota", lambda: 0)
+    monkeypatch.setenv("OMP_NUM_THREADS", "3")
+    tune("a")
+    folder = Path(folders_of("runs/a")["sft"].url)
+    (folder / "manifest.json").unlink()
+    planned = invoke("resume", "runs/a", "--executor=slurm", "--site=example", "--dry-run")
+    assert "jobs.sft.resources.cpus=3" in planned
+    planned = invoke("resume", "runs/a", "--executor=processes", "--workers=2", "--dry-run")
+    assert "began with 3 threads" in planned
+    shutil.rmtree(folder)
+    monkeypatch.setenv("OMP_NUM_THREADS", "2")
+    invoke("resume", "runs/a")
+    assert folders_of("runs/a")["sft"].job.resources.threads == 2
+
+
+def test_the_best_step_ranks_a_sweep_and_gc_removes_its_copy():
+    """Every row has another answer, so learning some makes the held-out ones less likely."""
+    rows = [{"prompt": f"say {letter}", "completion": letter * 20} for letter in "bcdfghjklm"]
+    write_rows(Path("rows.jsonl"), rows)
+    options = "jobs.sft.config+={num_steps: 4, heldout_examples: 8, heldout_every_steps: 1, keep_best: true}"
+    settings = [*SETTINGS, "jobs.examples.config.heldout_share=0.3", options, "num_shown_answers=0"]
+    run = ["run", "sft", "--run-dir=runs/a", "--executor=local", "--sweep=learning_rate=0.05,0.1"]
+    invoke(*run, *(f"--set={each}" for each in settings))
+    folders = folders_of("runs/a")
+    rows = summarise_sweep("runs/a", dict.fromkeys(folders, "complete"))["rows"]
+    states = [checkpoint.open_folder(f"runs/a/latest/{row['job']}/checkpoint").state for row in rows]
+    assert min(state.step for state in states) < 4
+    results = [state.extra["tuning"]["heldout"]["after"] for state in states]
+    assert [row["value"] for row in rows] == pytest.approx(results)
+    assert list(Path("runs/a/jobs").glob("*/progress/best-*/*"))
+    assert "not removed" not in invoke("gc", "runs/a")
+    assert not list(Path("runs/a/jobs").glob("*/progress/best-*/*"))

@@ -37,7 +37,7 @@ __all__ = ["Session", "T", "open_session"]
 
 T = TypeVar("T")
 _MIN_THREADED_BYTES = 20_000_000
-"""The products of a smaller model are too short to be divided among threads."""
+"""The matmuls of a smaller model are too small to gain from threads."""
 
 
 @dataclass(frozen=True)

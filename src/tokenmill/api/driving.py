@@ -45,10 +45,10 @@ from tokenmill.api.options import (
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement, site_of
 from tokenmill.api.plan_view import PlanView, show_plan
 from tokenmill.api.preparing import prepare_run
-from tokenmill.api.saved_command import SavedCommand, describe_command, save_command
-from tokenmill.api.tuning.threads import count_free_cores, with_threads
+from tokenmill.api.saved_command import SavedCommand, describe_command, read_command, save_command
+from tokenmill.api.tuning.threads import choose_threads, count_free_cores, describe_excess_threads
 from tokenmill.api.used_weights import print_commits
-from tokenmill.errors import FixScope, JobError, StorageError
+from tokenmill.errors import ConfigError, FixScope, JobError, StorageError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.capabilities import CountsNodes, FreezesCode, HasSite
 from tokenmill.executors.backends.torchrun import TorchrunExecutor
@@ -157,7 +157,7 @@ def start_run(
     estimates: dict[str, JobEstimate] = {}
     if not run.is_recorded:
         loaded, estimates = fit_recipe(loaded, run.file, run_dir, manner.hardware, run.overrides)
-        loaded = _use_cores(loaded, run, executor, placement)
+    loaded = _use_cores(loaded, run, executor, placement)
     if run.file or run.is_recorded:  # evaluate has no file, and names the weights itself
         print_commits(loaded, run_dir, output)
     warn_of_fabric_settings(loaded, run_dir, executor)
@@ -216,11 +216,20 @@ def _print_changes(run: RecipeRun) -> list[str]:
 
 
 def _use_cores(recipe: Recipe, run: RecipeRun, executor: Executor, placement: PlacementOptions) -> Recipe:
-    if not run.file:  # a repetition has the threads of its original
+    command = None
+    if run.file:
+        command = run.command or describe_command(run.file, run.overrides)
+    elif run.is_recorded:
+        with contextlib.suppress(ConfigError):
+            command = read_command(run.run_dir)
+    if command is None:  # a repetition has the threads of its original
         return recipe
     is_here = executor.name in ("local", "processes")
-    num_cores = count_free_cores(run.file, run.overrides, placement.workers) if is_here else 0
-    return with_threads(recipe, run.run_dir, num_cores)
+    num_cores = count_free_cores(placement.workers) if is_here else 0
+    recipe = choose_threads(recipe, run.run_dir, command, num_cores)
+    for line in describe_excess_threads(recipe, run.run_dir, num_cores):
+        print(f"warning: {line}", file=sys.stderr)
+    return recipe
 
 
 def _make_checked_executor(run: RecipeRun, manner: RunMode, placement: PlacementOptions) -> Executor:

@@ -66,7 +66,7 @@ class PlanView:
     has_details: bool = True
     """Whether tables and scripts follow the summary. If not, warnings appear only in the summary."""
     has_one_script: bool = False
-    """Whether one batch script comes before a summary without details, which so stays on the screen."""
+    """Whether to print only one batch script, before the summary, so that the summary stays on screen."""
     warnings: list[str] = field(default_factory=list)
 
     def warn(self, text: str) -> None:

@@ -47,7 +47,7 @@ class _Copy:
     job: SweptJob
     state: str
     numbers: Mapping[str, float] = field(default_factory=dict)
-    """The last value of each metric."""
+    """The last value of each metric, up to the step of the result."""
     lines: Mapping[str, list[list[float]]] = field(default_factory=dict)
     """The points of the metrics that may be plotted, once a training has ended."""
 
@@ -174,12 +174,25 @@ def _read_copy(name: str, job: SweptJob, state: str, folder: JobFolder) -> _Copy
     if results := sorted(key for key in urls if key.endswith(".json")):
         numbers |= _read_scores(urls[results[-1]])
     records = read_logged_steps(folder)
+    result_step = _read_result_step(folder, manifest)
     for record in records:
-        numbers |= {key: value for key, value in record.items() if _is_finite(value)}
+        if result_step is None or record["step"] <= result_step:
+            numbers |= {key: value for key, value in record.items() if _is_finite(value)}
     # A training whose guard skips any number of steps is complete, but its earlier values mean nothing.
     if records and _ends_without_numbers(records[-1]):
         return _Copy(name=name, job=job, state="diverged")
     return _Copy(name=name, job=job, state=state, numbers=numbers)
+
+
+def _read_result_step(folder: JobFolder, manifest: Mapping[str, Any]) -> int | None:
+    """Return the step whose weights are the result of a job with ``keep_best``; None if it is not known."""
+    if not folder.job.config.get("keep_best"):
+        return None
+    for output in manifest["outputs"]:
+        url = folder.at(output["path"])
+        if output["name"] in ("checkpoint/index.json", "adapter/index.json") and storage.exists(url):
+            return int(storage.read_json(url)["step"])
+    return None
 
 
 def _ends_without_numbers(last: Mapping[str, Any]) -> bool:
@@ -233,10 +246,15 @@ def _build_rows(ranked: Sequence[_Copy], metric: str, everyone: Sequence[_Copy])
 
 
 def _parse_value(key: str, text: str) -> Any:
-    """Return the value that a table shows as a text; paths, labels and what is no JSON stay texts.
+    """Return the value that a table shows as a text; paths, labels and invalid JSON stay texts.
 
     >>> [_parse_value("jobs.a.config.b", text) for text in ("1", "0.001", "true", "[1, 2]", "ipo", "007")]
     [1, 0.001, True, [1, 2], 'ipo', '007']
+
+    ``format_value`` writes JSON for every value that a report can hold, so no YAML parser is needed.
+
+    >>> [_parse_value("b", format_value(value, "b")) for value in (1e-5, None, {"rank": ["a"]}, math.inf)]
+    [1e-05, None, {'rank': ['a']}, '.inf']
     """
     if key.startswith("inputs."):
         return text

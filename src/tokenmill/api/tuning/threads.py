@@ -4,10 +4,13 @@ Their number is part of a job's placement, so it changes no identity. It changes
 job that has begun keeps it, and a repetition takes it from the record.
 """
 
-from collections.abc import Mapping, Sequence
+import re
+import shlex
+from collections.abc import Mapping
 from dataclasses import replace
 
 from tokenmill import recipes, storage, system
+from tokenmill.api.saved_command import SavedCommand
 from tokenmill.environment import variable
 from tokenmill.executors.changes import is_fresh
 from tokenmill.executors.graph import Node, lay_out
@@ -19,13 +22,47 @@ __all__: list[str] = []
 MAX_THREADS = 16
 """A microbatch on a CPU is small, and a machine with more cores is likely to be shared."""
 _OPTION = "num_threads"
+_RESOURCE = re.compile(r"\bthreads\W?\s*[:=]")
+"""The key ``resources.threads`` in a recipe or an override."""
 
 
-def count_free_cores(file: str, overrides: Sequence[str], workers: int) -> int:
-    """Return the cores that the trainings of a recipe may share; 0 if the user has written their threads."""
-    text = storage.read_bytes(recipes.find_recipe(file)).decode(errors="replace")
-    if _OPTION in text or any(_OPTION in override for override in overrides):
-        return 0
+def choose_threads(recipe: Recipe, run_dir: str, command: SavedCommand, num_cores: int) -> Recipe:
+    """Return the recipe with threads for the cores of this machine; ``num_cores`` is 0 for a cluster.
+
+    The recipe may be a run's record. Its threads are then chosen anew, unless ``command`` has written them.
+    """
+    if not any(map(_is_cpu_tuning, recipe.jobs)):
+        return recipe
+    text = command.text or storage.read_text(recipes.find_recipe(command.recipe))
+    written = "\n".join([text, *command.overrides])
+    if not _RESOURCE.search(written):
+        jobs = [_with_count(job, 0) if _is_cpu_tuning(job) else job for job in recipe.jobs]
+        recipe = replace(recipe, jobs=tuple(jobs))
+    return with_threads(recipe, run_dir, 0 if _OPTION in written else num_cores)
+
+
+def describe_excess_threads(recipe: Recipe, run_dir: str, num_cores: int) -> list[str]:
+    """Return a sentence for each unfinished job that began with more threads than it now has cores."""
+    if not any(job.resources.threads for job in recipe.jobs):
+        return []
+    lines = []
+    for name, node in lay_out(recipe, storage.absolute(run_dir)).items():
+        threads = node.job.resources.threads
+        cores = num_cores or node.job.resources.cpus
+        if threads <= cores or has_manifest(node.folder.url) or is_fresh(node.folder):
+            continue
+        fix = "give it as many cores"
+        if not num_cores:
+            fix = f"tokenmill resume {shlex.quote(run_dir)} --set jobs.{name}.resources.cpus={threads}"
+        lines.append(
+            f"job {name} began with {threads} threads per rank and keeps them, since its sums depend on "
+            f"their number. It now has cores for {cores}, so they will stall each other; {fix}"
+        )
+    return lines
+
+
+def count_free_cores(workers: int) -> int:
+    """Return the cores of this machine that the trainings of a recipe may share."""
     limit = variable("OMP_NUM_THREADS").partition(",")[0].strip()
     limits = [system.count_cores(), system.read_core_quota(), workers, int(limit) if limit.isdigit() else 0]
     return min(filter(None, limits))
@@ -45,14 +82,21 @@ def with_threads(recipe: Recipe, run_dir: str, num_cores: int) -> Recipe:
         elif _takes_threads(job) and num_cores > 1:
             share = min(MAX_THREADS, num_cores // _count_tasks_beside(job.name, nodes, num_cores))
             threads = share if share > 1 else 0
-        jobs.append(replace(job, resources=replace(job.resources, threads=threads)))
+        jobs.append(_with_count(job, threads))
     return replace(recipe, jobs=tuple(jobs))
 
 
-def _takes_threads(job: Job) -> bool:
+def _with_count(job: Job, threads: int) -> Job:
+    return replace(job, resources=replace(job.resources, threads=threads))
+
+
+def _is_cpu_tuning(job: Job) -> bool:
     is_tuning = job.entry.startswith("tokenmill.alignment.") and job.layout == "gang"
-    is_open = job.config.get(_OPTION) == 1 and not job.resources.threads
-    return is_tuning and is_open and not job.resources.mean_gpus
+    return is_tuning and job.config.get(_OPTION) == 1 and not job.resources.mean_gpus
+
+
+def _takes_threads(job: Job) -> bool:
+    return _is_cpu_tuning(job) and not job.resources.threads
 
 
 def _count_tasks_beside(name: str, nodes: Mapping[str, Node], num_cores: int) -> int:
