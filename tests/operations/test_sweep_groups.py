@@ -49,7 +49,7 @@ def test_the_statistics_are_scipys():
         wanted = stats.ttest_ind(first, second, equal_var=False).pvalue
         assert welch_p_value(first.tolist(), second.tolist()) == pytest.approx(wanted, rel=1e-8)
         assert standard_error(first.tolist()) == pytest.approx(stats.sem(first))
-    assert (welch_p_value([1, 1], [1, 1]), welch_p_value([1, 1], [2, 2])) == (1, 0)
+    assert (welch_p_value([1, 1], [1, 1]), welch_p_value([1, 1], [2, 2])) == (None, None)
 
 
 def test_a_best_is_named_only_where_it_differs(tmp_path):
@@ -105,7 +105,9 @@ def rows_of(*groups, overrides=()):
         ([[1, "diverged"], [2, "diverged"]], "min", [], "in every group"),
         ([[1, 1.01, 1.02], [2, 2.01, "running"]], "min", [], "yet"),
         ([[1, 1.01], ["failed", "failed"]], "min", [], "yet"),
-        ([[1, 1], [1, 1]], "min", [], "2 groups"),
+        ([[1, 1], [1, 1]], "min", [], "the seeds changed nothing"),
+        ([[1, 1], [2, 2]], "min", [], "the seeds changed nothing"),
+        ([[1, 1], [2, 2.01]], "min", [0], "The best differs"),
     ],
 )
 def test_groups_with_missing_or_equal_results(results, mode, best, verdict):

@@ -1,6 +1,8 @@
 """Whole models with one mistake or one unusual feature each."""
 
+import copy
 import os
+import random
 import signal
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,7 +41,7 @@ class Mixing(nn.Module):
 
 
 class Plain(nn.Module):
-    """Takes only ids. Its blocks share a layer, one stands twice, and they run from the last to the first."""
+    """Takes only ids. Its blocks share a layer, one is listed twice, and they run in reverse order."""
 
     def __init__(self, config, fault: str = "none"):
         super().__init__()
@@ -58,6 +60,10 @@ class Plain(nn.Module):
             self.embed.requires_grad_(False)
         if fault == "hook":
             self.gate.register_hook(torch.zeros_like)
+        if fault == "plain tensor":
+            self.mask = torch.ones(3)
+        if fault == "random constant":
+            self.register_buffer("noise", torch.randn(3), persistent=False)
         if fault == "derived buffer":
             self.register_buffer("start", self.gate.detach().clone())
 
@@ -76,6 +82,10 @@ class Plain(nn.Module):
             "leak in training" if self.training else "leak in evaluation"
         ):
             return functional.pad(x, (0, 0, 0, 1))[:, 1:]
+        if self.fault == "seldom random" and self.training and torch.rand(()) < 1e-6:
+            return 0 * x
+        if self.fault == "seldom random in Python" and random.random() < 1e-6:
+            return 0 * x
         if self.fault == "counts":
             self.calls += 1
         if self.fault == "raises":
@@ -136,6 +146,40 @@ class EarlyHook(Looped):
         scale = nn.Parameter(torch.ones(1))
         scale.register_hook(torch.zeros_like)
         self.scale = scale
+
+
+class Anchored(Looped):
+    """Has a frozen copy of a layer, and a buffer that starts as a parameter does."""
+
+    def __init__(self, config):
+        super().__init__(config)
+        start = torch.randn(config.hidden_size)
+        self.shift = nn.Parameter(start.clone())
+        self.register_buffer("start", start.clone())
+        self.student = nn.Linear(config.hidden_size, config.hidden_size)
+        self.teacher = copy.deepcopy(self.student).requires_grad_(False)
+
+    def forward(self, ids, positions, attend):
+        x = super().forward(ids, positions, attend)
+        return x + self.shift - self.start + self.student(x) - self.teacher(x)
+
+
+class Rotating(Looped):
+    """Has frequencies that bfloat16 would round."""
+
+    def __init__(self, config):
+        super().__init__(config)
+        self.register_buffer("inv_freq", 1e4 ** -torch.linspace(0, 1, 8), persistent=False)
+
+
+class ExactlyRotating(Rotating):
+    exact = ("inv_freq",)
+
+
+class FixedVocabulary(Looped):
+    def __init__(self, config):
+        super().__init__(config)
+        assert config.vocab_size == 600_000
 
 
 class FirstRow(Looped):

@@ -1,9 +1,10 @@
 """The steps of one model type in tools/compare/any_model, each judged by transformers or PEFT.
 
     published ─► import ─► a step of SFT ─► export, generation
-              └► for the families that people tune most: FSDP with a kill, LoRA, bfloat16
+              └► for the most popular families: FSDP with a kill, LoRA, bfloat16
 
-The SFT is one step of SGD over all examples, which a plain loop on the published model repeats.
+The SFT is one step of SGD over all examples, with recomputation. A plain loop on the published model
+repeats it.
 """
 
 import copy
@@ -43,7 +44,9 @@ MAX_SHARE = 0.02
 MAX_BFLOAT16_NATS = 0.05
 """Difference of the mean loss in bfloat16."""
 MAX_BFLOAT16_SHARE = 0.5
-"""Of the distance by which float32 moves the weights. A training without any update is off by 1."""
+"""Of the distance by which a plain loop moves the log-probabilities. Without an update the share is 1."""
+_MIN_CHANGE_SHARE = 0.01
+"""A tensor's change counts as at least this share of the largest, since some gradients are only noise."""
 _LEARNING_RATE = 0.02
 _SGD = {"kind": "torch.optim.SGD", "weight_decay": 0.0}
 _EXPORT = "tokenmill.training.checkpointing.pretrained.run_export"
@@ -59,17 +62,39 @@ def _distance(first: Any, second: Any) -> float:
     return float((first - second).abs().max())
 
 
-def _distance_of_weights(first: Any, second: Any) -> float:
-    theirs = dict(second.named_parameters())
-    with torch.no_grad():
-        norms = [(value - theirs[name]).norm() for name, value in first.named_parameters()]
-    return float(torch.stack(norms).norm())
+def _list_wrong_tensors(start: Any, found: Any, expected: Any) -> list[str]:
+    """Return the names of the tensors whose change from ``start`` differs from the expected change."""
+    before, ours, theirs = (each.state_dict() for each in (start, found, expected))
+
+    def measure(first: Any, second: Any) -> float:
+        # Equal infinities, as in a mask, give NaN.
+        differences = torch.where(first == second, 0, first.double() - second.double())
+        return float(differences.square().mean().sqrt()) if first.numel() else 0.0
+
+    changes = {name: measure(theirs[name], before[name]) for name in ours}
+    floor = _MIN_CHANGE_SHARE * max(changes.values())
+    wrong = []
+    for name, value in theirs.items():
+        size = measure(value.double().nan_to_num(0, 0, 0), torch.zeros(()))
+        rounding = torch.finfo(torch.float32).eps * size
+        if not measure(ours[name], value) <= MAX_SHARE * max(changes[name], floor) + rounding:
+            wrong.append(name)
+    return wrong
 
 
-def _load(folder: Path) -> Any:
+def _compute_logits(model: Any, ids: Any, rounded: Any) -> Any:
+    """Return a model's logits; with ``rounded`` that copy computes them, from the model's master weights."""
+    options = {"input_ids": ids, "use_cache": False}
+    if rounded is None:
+        return model(**options).logits
+    weights = {name: value.to(rounded.get_parameter(name).dtype) for name, value in model.named_parameters()}
+    return torch.func.functional_call(rounded, weights, (), options).logits.float()
+
+
+def _load(folder: Path, dtype: Any = torch.float32) -> Any:
     """Load a folder by the class that its config names; a tensor that is missing or unused is wrong."""
     name = json.loads((folder / "config.json").read_text())["architectures"][0]
-    options = {"dtype": torch.float32, "attn_implementation": "eager", "output_loading_info": True}
+    options = {"dtype": dtype, "attn_implementation": "eager", "output_loading_info": True}
     model, info = getattr(transformers, name).from_pretrained(folder, **options)
     faults = {key: sorted(map(str, names))[:3] for key, names in info.items() if names}
     require(not faults, f"tensors do not fit the class: {faults}")
@@ -152,7 +177,7 @@ class Steps:
 
     def import_model(self) -> str:
         """Run import, SFT and export through transformers; the imported model has the published scores."""
-        run = self._run("sft", self._through, {})
+        run = self._run("sft", self._through, {"parallel": {"recompute": "full"}})
         require(not self._failure, f"accepted, but transformers builds no small model: {self._failure}")
         opened = checkpoint.open_folder(folder_of(f"{run}:import-model.checkpoint", "checkpoint"))
         config = TransformerConfig(**opened.state.model)
@@ -169,13 +194,14 @@ class Steps:
         return f"{gap:.1e} nats"
 
     def _train_plainly(
-        self, run: Path, num_steps: int, rate: float = _LEARNING_RATE
+        self, run: Path, num_steps: int, rate: float = _LEARNING_RATE, *, in_bfloat16: bool = False
     ) -> tuple[Any, list[float]]:
         """Return the published model after steps of SGD on a run's examples, and its losses."""
         [path] = run.glob("latest/examples/examples/train*")
         piece = Piece(url=str(path), name=path.name, file_index=0, start=0, end=0, num_bytes=0)
         examples = Examples([piece], "train", ["conversations"], tokenizer_sha256_of(str(path)))
         model = copy.deepcopy(self._model)
+        rounded = _load(self._published, torch.bfloat16) if in_bfloat16 else None
         optimizer = torch.optim.SGD([each for each in model.parameters() if each.requires_grad], rate)
         losses = []
         for _ in range(num_steps):
@@ -183,7 +209,7 @@ class Steps:
             for example in examples.read(range(len(examples))):
                 [answer] = example.answers
                 ids = torch.tensor([[*example.prompt, *answer.ids]])
-                logits = model(input_ids=ids[:, :-1], use_cache=False).logits[0, len(example.prompt) - 1 :]
+                logits = _compute_logits(model, ids[:, :-1], rounded)[0, len(example.prompt) - 1 :]
                 own = torch.nn.functional.cross_entropy(logits, torch.tensor(answer.ids), reduction="none")
                 terms.append(own[torch.tensor(answer.mask or [1] * len(own)).bool()])
             loss = torch.cat(terms).mean()
@@ -213,9 +239,8 @@ class Steps:
         """The export has the published class, the weights of the plain step, and all that was only kept."""
         self._exported = exported = _load(self._folder / "sft/latest/export/model")
         require(type(exported) is type(self._model), f"a {type(exported).__name__}")
-        theirs = self._expected.state_dict()
-        for name, value in exported.state_dict().items():
-            require(torch.allclose(value, theirs[name], atol=1e-3), f"{name} differs")
+        wrong = _list_wrong_tensors(self._model, exported, self._expected)
+        require(not wrong, f"{len(wrong)} tensors have changed otherwise, such as {wrong[:3]}")
         return self._require_trained(exported, self._expected)
 
     def generate(self) -> str:
@@ -274,7 +299,7 @@ class Steps:
         return self._require_trained(adapted, _load(run / "latest/export/model"))
 
     def round(self) -> str:
-        """Two steps in bfloat16 have nearly the losses and the updates of float32, and the model decodes."""
+        """Two steps in bfloat16 have nearly the losses and updates of a plain loop, and the model decodes."""
         rate = _LEARNING_RATE / 10  # small random models with linear attention amplify the rounding of a step
         run = self._run(
             "bfloat16", str(self._published), {"num_steps": 2, "dtype": "bfloat16", "learning_rate": rate}
@@ -282,13 +307,24 @@ class Steps:
         expected, losses = self._train_plainly(run, 2, rate)
         gap = max(abs(ours - theirs) for ours, theirs in zip(_read_losses(run), losses, strict=True))
         require(gap <= MAX_BFLOAT16_NATS, f"the losses differ by {gap:.1e}")
-        error = _distance_of_weights(_load(run / "latest/export/model"), expected)
-        share = error / _distance_of_weights(self._model, expected)
-        require(share <= MAX_BFLOAT16_SHARE, f"the weights are off by {share:.2f} of their change")
+        exported = _load(run / "latest/export/model")
+        share = self._measure_share(exported, expected)
+        judge = "float32"
+        if share > MAX_BFLOAT16_SHARE:
+            # Rounding can change a gradient as a whole: transformers' own Qwen3-Next is off by more than 1.
+            share = self._measure_share(exported, self._train_plainly(run, 2, rate, in_bfloat16=True)[0])
+            judge = "bfloat16"
+        detail = f"scores off by {share:.2f} of their change in a plain loop in {judge}"
+        require(share <= MAX_BFLOAT16_SHARE, detail)
         engine = load_model(f"{run}:sft.checkpoint", EngineConfig(device="cpu", dtype="bfloat16")).engine
         prompt = Prompt(name="text", ids=tuple(self._material.ids[:6]))
         engine.generate([prompt], max_new_tokens=3, sampling=SamplingConfig(temperature=0))
-        return f"{gap:.1e} nats, weights off by {share:.2f} of their change"
+        return f"{gap:.1e} nats, {detail}"
+
+    def _measure_share(self, found: Any, expected: Any) -> float:
+        """Return the distance of two models' log-probabilities, as a share of the expected change."""
+        after = _score(expected, self._material.ids)
+        return float((_score(found, self._material.ids) - after).norm() / (after - self._before).norm())
 
 
 STEPS = {

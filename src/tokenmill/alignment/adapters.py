@@ -173,6 +173,10 @@ def _their_embeddings(
         key = _saved_keys(config)[name].removeprefix(_PREFIX)
         tensors[key] = ours[_EMBED if config.tied_embeddings else name].clone()
         options.setdefault("modules_to_save", []).append(key.split(".")[-2])
+        if name == _HEAD:  # PEFT replaces the whole module, so it needs the bias too, which has not learnt
+            for bias, bias_key in _find_head_bias(config).items():
+                value = ours[bias] if base is None else base.read(exact_name(base, f"model.{bias}"))
+                tensors[bias_key.removeprefix(_PREFIX)] = value.clone()
     if lora.modules_to_save and config.tied_embeddings:
         options["ensure_weight_tying"] = True
     if base is not None and config.per_layer_size and NEW_TOKENS_KEY in base.state.extra:
@@ -192,6 +196,15 @@ def _saved_keys(config: TransformerConfig) -> dict[str, str]:
         return {_EMBED: _PREFIX + embedding, _HEAD: _PREFIX + paths[_HEAD][0]}
     # PEFT goes by the module, which is lm_head also where the files have another name, as those of GPT-NeoX
     return {_EMBED: _PREFIX + embedding, _HEAD: f"{_PREFIX}lm_head.weight"}
+
+
+def _find_head_bias(config: TransformerConfig) -> dict[str, str]:
+    """Return our name of the output layer's bias -> its key in an adapter's file; empty without a bias."""
+    if not config.is_whole:
+        return {}
+    key = _saved_keys(config)[_HEAD].removesuffix("weight") + "bias"
+    paths = load_with_torch("whole.tensors").list_paths(config)
+    return {name: key for name, own in paths.items() if key.removeprefix(_PREFIX) in own}
 
 
 def _factor_table(config: TransformerConfig) -> dict[str, tuple[TensorPart, ...]]:
@@ -229,7 +242,7 @@ def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
         FormatError: it is damaged, no plain LoRA, or made for another model.
     """
     options, tensors, where = _open(pieces, config)
-    for key in _saved_keys(config).values():
+    for key in (_saved_keys(config) | _find_head_bias(config)).values():
         tensors.pop(key, None)
     if config.per_layer_size:
         tensors.pop(_PREFIX + _PER_LAYER_ROWS, None)
@@ -264,13 +277,15 @@ def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
 def read_saved(pieces: Sequence[Piece], config: TransformerConfig) -> dict[str, Tensor]:
     """Embedding and output layer by our names, if an adapter replaces them; raises as ``read_adapter``."""
     _, tensors, where = _open(pieces, config)
-    found = {name: tensors[key] for name, key in _saved_keys(config).items() if key in tensors}
+    keys = _saved_keys(config) | _find_head_bias(config)
+    found = {name: tensors[key] for name, key in keys.items() if key in tensors}
     for name, value in found.items():
-        if value.shape != (config.vocab_size, config.hidden_size):
+        shape = [config.vocab_size, config.hidden_size] if name in (_EMBED, _HEAD) else [config.vocab_size]
+        if list(value.shape) != shape:
             raise FormatError(
                 f"the adapter's {name} does not fit the model",
                 where=where,
-                expected=str([config.vocab_size, config.hidden_size]),
+                expected=str(shape),
                 got=str(list(value.shape)),
                 fix="give the model that it was trained on, or merge it with PEFT's merge_and_unload()"
                 + (f"; {ADD_TOKENS_FIX}" if len(value) > config.vocab_size else ""),
@@ -388,7 +403,7 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     state = replace(source.state, extra=extra | {CHANGE_KEY: _change(source, factors, saved)})
     if saved and sizes.tied_embeddings:  # PEFT trains a copy of each, which unties them
         before = source.read(f"model.{_EMBED}")
-        saved = {name: saved.get(name, before) for name in (_EMBED, _HEAD)}
+        saved |= {name: saved.get(name, before) for name in (_EMBED, _HEAD)}
         if torch.equal(saved[_EMBED], saved[_HEAD]):
             del saved[_HEAD]
         else:

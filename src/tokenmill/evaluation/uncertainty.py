@@ -13,6 +13,7 @@ import numpy.typing as npt
 
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.metrics import Estimate
+from tokenmill.operations.seeds.significance import t_p_value
 
 __all__ = ["Indices", "bootstrap", "difference", "interval", "t_critical_value"]
 
@@ -45,7 +46,7 @@ def interval(estimate: Estimate, confidence: float = 0.95) -> tuple[float, float
 def t_critical_value(confidence: float, freedom: int) -> float:
     """Two-sided critical value of Student's t with ``freedom`` >= 1 degrees of freedom.
 
-    Found by bisection (Abramowitz and Stegun, 26.7.3 and 26.7.4).
+    Found by bisection of the angle whose tangent is t / √freedom.
 
     >>> [round(t_critical_value(0.95, freedom), 3) for freedom in (1, 2, 30)]
     [12.706, 4.303, 2.042]
@@ -53,20 +54,11 @@ def t_critical_value(confidence: float, freedom: int) -> float:
     low, high = 0.0, math.pi / 2
     for _ in range(60):
         angle = (low + high) / 2
-        low, high = (angle, high) if _within(angle, freedom) < confidence else (low, angle)
+        if t_p_value(math.tan(angle) * math.sqrt(freedom), freedom) > 1 - confidence:
+            low = angle
+        else:
+            high = angle
     return math.tan(low) * math.sqrt(freedom)
-
-
-def _within(angle: float, freedom: int) -> float:
-    """Probability that Student's t is within tan(angle) √freedom of 0."""
-    is_odd = freedom % 2
-    term = math.cos(angle) if is_odd else 1.0
-    total = 0.0
-    for power in range(is_odd, freedom - 1, 2):
-        total += term
-        term *= math.cos(angle) ** 2 * (power + 1) / (power + 2)
-    total *= math.sin(angle)
-    return (angle + total) * 2 / math.pi if is_odd else total
 
 
 def clustered_mean(values: Sequence[float], clusters: Sequence[Hashable]) -> Estimate:

@@ -2,7 +2,8 @@
 
 Modules that own parameters may have ``placements`` (parameter -> Placement; without it they are whole) and
 ``draws`` (parameter -> Draw; without it the values are those of ``initialise``). Buffers start at their
-module's ``buffer_values`` (buffer -> tensor), or else at its ``buffer_value``, or at zero.
+module's ``buffer_values`` (buffer -> tensor), or else at its ``buffer_value``, or at zero; one that is named
+in ``draws`` is then drawn as a parameter is.
 """
 
 import hashlib
@@ -87,6 +88,24 @@ def initialise(model: nn.Module, *, seed: int) -> None:
     for module in model.modules():
         for name, buffer in module.named_buffers(recurse=False):
             _reset_buffer(module, name, buffer)
+    _draw_buffers(model, seed=seed)
+
+
+def draw_shards(model: nn.Module, find_box: Callable[[str], tuple[Tensor, Placement]], *, seed: int) -> None:
+    """Initialise a model with sharded parameters; ``find_box`` returns this rank's part of one, by name."""
+    for name, _ in model.named_parameters():
+        box, place = find_box(name)
+        if box.numel():
+            draw_box(model, name, box, place.offset, seed=seed)
+    _draw_buffers(model, seed=seed)
+
+
+def _draw_buffers(model: nn.Module, *, seed: int) -> None:
+    """Draw the buffers that their modules name in ``draws``; every rank holds them whole."""
+    for name, buffer in model.named_buffers():
+        prefix, _, own = name.rpartition(".")
+        if own in getattr(model.get_submodule(prefix), "draws", {}):
+            draw_box(model, name, buffer, (0,) * buffer.dim(), seed=seed)
 
 
 def _reset_buffer(module: nn.Module, name: str, buffer: Tensor) -> Tensor:

@@ -416,7 +416,7 @@ class Transformer(nn.Module):
         )
 
     def head_operands(self, hidden: Tensor) -> tuple[Tensor, Tensor]:
-        """Return hidden states and a weight whose product is the logits, for losses that fuse that matmul."""
+        """Return hidden states and a weight whose matmul gives the logits, for losses that fuse it."""
         return hidden, self.head_weight
 
     def take_own_losses(self) -> dict[str, Tensor]:

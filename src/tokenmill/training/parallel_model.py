@@ -23,7 +23,7 @@ from tokenmill.kernels.jit import use_triton
 from tokenmill.kernels.matmuls.wide import passes_wide_check
 from tokenmill.models.attention import ForwardContext, WithinDocuments
 from tokenmill.models.experts import Experts
-from tokenmill.models.parameters import draw_box, fill_buffers, initialise, placements, set_dtype
+from tokenmill.models.parameters import draw_shards, fill_buffers, initialise, placements, set_dtype
 from tokenmill.models.rope import all_tables
 from tokenmill.models.stage_boundary import StageBoundary
 from tokenmill.models.transformer import BlockWrapper, Transformer, with_shared_parts
@@ -465,10 +465,7 @@ def _initialise(model: Transformer, seed: int) -> None:
     if (weights := shards_of(model)) is None:
         initialise(model, seed=seed)
         return
-    for name, _ in model.named_parameters():
-        box, place = weights.box(name)
-        if box.numel():
-            draw_box(model, name, box, place.offset, seed=seed)
+    draw_shards(model, weights.box, seed=seed)
 
 
 def _run_unit(

@@ -1,5 +1,6 @@
 """Models that transformers runs, against transformers itself. tools/compare/any_model has every type."""
 
+import copy
 import json
 import shutil
 import subprocess
@@ -14,11 +15,13 @@ import transformers
 from compare.any_model_configs import build_small_model
 from lib import alignment_jobs as jobs
 from lib.runs import job_spec, write_yaml
+from lib.tasks import new_task, port
 from training_programs import one_world, write_tokens
 from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill import allowed_code, checkpoint, cli
+from tokenmill.alignment.adapters import read_adapter, read_saved, write_adapter
 from tokenmill.alignment.configs import LoraConfig, ModelOptions
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.lora import adaptable_layers
@@ -35,12 +38,16 @@ from tokenmill.inference.requests import ScoreRequest
 from tokenmill.models.continued import changed_model
 from tokenmill.models.huggingface.convert import HfModel, hf_files
 from tokenmill.models.huggingface.router_losses import describe_unbalanced
+from tokenmill.models.origins import KnownModel
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.whole import published_files
 from tokenmill.models.whole.published_config import describe_model
 from tokenmill.models.whole.trace import list_block_kinds
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.training.checkpointing.new_tokens import check_whole_tables
+from tokenmill.training.planning.checks import _describe_long_sequences
+from tokenmill.training.recompute import block_runner
+from tokenmill.values import plain
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore::UserWarning", "ignore::DeprecationWarning", "ignore::FutureWarning"
@@ -130,7 +137,7 @@ def test_an_export_has_the_published_tensors_with_the_encoder(publish, tmp_path,
     folder, theirs = publish("kimi_k25")
     ours = load(folder)
     assert not any("vision" in name for name, _ in ours.named_parameters())
-    monkeypatch.setattr(published_files, "_MIN_ALONE_VALUES", 4000)
+    monkeypatch.setattr(published_files, "_MIN_OWN_GROUP_VALUES", 4000)
     exported = export(ours, tmp_path / "export", file_bytes=100_000)
     assert len(list(exported.glob("*.safetensors"))) > 1
     torch.testing.assert_close(read_all(exported), read_all(folder), rtol=0, atol=0)
@@ -220,7 +227,9 @@ def test_the_command_export_keeps_the_encoder_on_request(publish, tmp_path):
     folder = Path(shutil.copytree(publish("qwen3_vl")[0], tmp_path / "published"))
     shutil.copy(jobs.write_model(tmp_path)["tokenizer"][0].url, folder / "tokenizer.json")
     arguments = ["export", f"{folder}#implementation=transformers", str(tmp_path / "out")]
-    assert CliRunner().invoke(cli.app, arguments).exit_code == 0
+    done = CliRunner().invoke(cli.app, arguments)
+    assert done.exit_code == 0
+    assert "preprocessor_config.json" in done.output
     torch.testing.assert_close(read_all(tmp_path / "out"), read_all(folder), rtol=0, atol=0)
     with pytest.raises(ConfigError, match="does not apply to this model"):
         load_model(f"{folder}#split=train", EngineConfig())
@@ -243,6 +252,81 @@ def test_a_training_cannot_change_the_options_and_names_the_balance_loss(publish
     assert "router_aux_loss_coef 0.001 is not applied" in describe_unbalanced(config)[0]
     with pytest.raises(ConfigError, match="cannot be changed by a training"):
         changed_model(config, {"model_changes": {"num_heads": 8}})
+
+
+@pytest.mark.parametrize(
+    ("content", "text"),
+    [
+        ({"ffn_config": {"moe_num_experts": 16, "moe_loss_weight": 0.05}}, "moe_loss_weight 0.05 is not"),
+        ({"ffn_config": {"moe_num_experts": 16}, "router_aux_loss_coef": 0.05}, "without balancing"),
+        ({"num_specialists": 16, "router_aux_loss_coef": 0.05}, "router_aux_loss_coef 0.05 is not"),
+        ({"num_local_experts": 0, "router_aux_loss_coef": 0.05}, ""),
+    ],
+)
+def test_a_balance_loss_is_named_wherever_the_config_has_it(content, text, publish):
+    config = HfModel(str(publish("phi")[0])).config
+    kind = replace(config.transformers, config=json.dumps({"model_type": "dbrx"} | content))
+    warnings = describe_unbalanced(replace(config, transformers=kind))
+    assert [text in each for each in warnings] == ([True] if text else [])
+
+
+@pytest.mark.parametrize(
+    ("content", "limit"),
+    [
+        ({"model_type": "mpt", "d_model": 32, "n_heads": 2, "n_layers": 1, "max_seq_len": 128}, 0),
+        ({"model_type": "gpt2", "n_embd": 32, "n_head": 2, "n_layer": 1, "n_positions": 64}, 64),
+        ({"model_type": "gptj", "n_embd": 64, "n_head": 1, "n_layer": 1, "n_positions": 96}, 96),
+    ],
+)
+def test_only_a_table_of_positions_limits_the_length(content, limit):
+    """MPT has no such table, but here its MLP is as wide as its context is long."""
+    config, _ = describe_model(content | {"vocab_size": VOCAB_SIZE}, "config.json")
+    assert config.learned_positions == limit
+
+
+def test_blocks_that_fill_a_cache_can_be_recomputed(publish):
+    folder, theirs = publish("xlm")
+    ours = load(folder)
+    ours.loss(ours(IDS[:, :-1], through=block_runner("full")), IDS[:, 1:]).backward()
+    logits = theirs(input_ids=IDS[:, :-1]).logits
+    loss = torch.nn.functional.cross_entropy(logits.mT, IDS[:, 1:], reduction="sum")
+    [expected] = torch.autograd.grad(loss, theirs.get_input_embeddings().weight)
+    torch.testing.assert_close(ours.embed.weight.grad, expected, atol=1e-4, rtol=1e-3)
+
+
+def test_the_reason_for_a_models_own_attention_is_logged(caplog):
+    content = {"model_type": "bloom", "hidden_size": 16, "n_head": 2, "n_layer": 1, "vocab_size": 77}
+    with caplog.at_level("INFO", "tokenmill.models"):
+        describe_model(content, "config.json")
+    assert "bloom keeps its own attention: " in caplog.text
+
+
+def test_a_long_sequence_gets_no_advice_that_the_model_would_refuse(publish):
+    start = KnownModel(where="model", sizes=plain(HfModel(str(publish("phi")[0])).config), seq_len=64)
+    [warning] = _describe_long_sequences(start, 128, "jobs.train.config")
+    assert "rope_theta" not in warning
+
+
+def test_an_adapter_with_the_head_has_its_bias(publish, tmp_path):
+    folder, theirs = publish("phi")
+    pieces = jobs.run_job(IMPORT, {}, tmp_path / "import", model=jobs.files(folder))["checkpoint"]
+    base = checkpoint.open_pieces(pieces)
+    ours = load(folder)
+    layer = "layers.0.self_attn.q_proj"
+    num_rows, num_columns = ours.get_submodule(layer).weight.shape
+    learned = {f"{layer}.lora_a": torch.ones(2, num_columns), f"{layer}.lora_b": torch.zeros(num_rows, 2)}
+    learned |= {"embed.weight": ours.embed.weight.data, "head.weight": ours.head_weight.data.mul_(2)}
+    task = new_task(tmp_path)
+    write_adapter(
+        task, ours.config, learned, LoraConfig(rank=2, modules_to_save=("embed", "head")), base=base
+    )
+    adapter = next(iter(port(task, "adapter"))).parent
+    adapted = pytest.importorskip("peft").PeftModel.from_pretrained(copy.deepcopy(theirs), adapter).eval()
+    torch.testing.assert_close(adapted(input_ids=IDS).logits, ours.logits(ours(IDS)), atol=1e-4, rtol=0)
+    assert read_adapter(jobs.files(adapter), ours.config).keys() == {f"{layer}.weight"}
+    assert torch.equal(
+        read_saved(jobs.files(adapter), ours.config)["other.lm_head.bias"], theirs.lm_head.bias
+    )
 
 
 def test_a_checkpoint_with_the_names_of_another_release_is_refused(publish):

@@ -27,7 +27,7 @@ from tokenmill.inference.loading import folder_of
 from tokenmill.inference.requests import ScoreRequest
 from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.layer_configs import ExpertsConfig
-from tokenmill.models.parameters import initialise
+from tokenmill.models.parameters import _generator, initialise
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.whole.tensors import list_paths
 from tokenmill.models.whole.trial import try_whole_model
@@ -63,13 +63,12 @@ def sizes_of(kind, **options):
 
 
 def build_plain(sizes, seed=0):
-    """The user's class itself, with the weights that a training starts from."""
+    """The user's class itself, constructed under the seed that follows from a run's; and our model."""
     ours = Transformer(sizes)
     initialise(ours, seed=seed)
-    module = pkgutil.resolve_name(sizes.module["kind"])(sizes)
-    theirs = module.state_dict()
-    for name, paths in list_paths(sizes).items():
-        theirs[paths[0]].copy_(ours.state_dict()[name].view_as(theirs[paths[0]]))
+    with torch.random.fork_rng():
+        torch.manual_seed(_generator("", seed).initial_seed())
+        module = pkgutil.resolve_name(sizes.module["kind"])(sizes)
     return module.double(), ours
 
 
@@ -188,6 +187,10 @@ def test_sound_models_pass_the_trial(name):
         ("Plain", {"fault": "leak in training"}, r"reads later tokens(.|\n)*in training mode"),
         ("Plain", {"fault": "leak in evaluation"}, r"reads later tokens(.|\n)*in evaluation mode"),
         ("Plain", {"fault": "dropout"}, "draws random numbers"),
+        ("Plain", {"fault": "seldom random"}, "draws random numbers"),
+        ("Plain", {"fault": "seldom random in Python"}, "draws random numbers"),
+        ("Plain", {"fault": "plain tensor"}, r"neither a parameter nor a buffer(.|\n)*mask"),
+        ("Plain", {"fault": "random constant"}, r"random buffer(.|\n)*noise"),
         ("Plain", {"fault": "batch"}, "reads later tokens|other sequences"),
         ("Plain", {"fault": "counts"}, r"changes its own tensors(.|\n)*calls"),
         ("Plain", {"fault": "reads a block"}, r"outside the call(.|\n)*layers.0.own.bias"),
@@ -214,6 +217,27 @@ def test_sound_models_pass_the_trial(name):
 def test_mistakes_are_refused(kind, options, message):
     with pytest.raises(ConfigError, match=message):
         try_whole_model(sizes_of(f"tricky_models.{kind}", **options), 32)
+
+
+def test_frozen_copies_and_buffers_start_as_their_originals():
+    _, ours = build_plain(sizes_of("tricky_models.Anchored"), seed=5)
+    tensors = ours.state_dict()
+    assert torch.equal(tensors["other.start"], tensors["other.shift"])
+    assert torch.equal(tensors["other.teacher.weight"], tensors["other.student.weight"])
+
+
+def test_a_buffer_that_bfloat16_rounds_is_named():
+    [warning] = try_whole_model(sizes_of("tricky_models.Rotating"), 12)
+    assert "add ('inv_freq',) to the class attribute `exact` of Rotating" in warning
+    assert try_whole_model(sizes_of("tricky_models.ExactlyRotating"), 12) == ()
+
+
+def test_recomputation_of_a_large_model_is_checked_in_a_narrow_one_or_named():
+    with pytest.raises(ConfigError, match="when its blocks are recomputed"):
+        try_whole_model(replace(sizes_of("tricky_models.Global"), hidden_size=768, vocab_size=50_000), 12)
+    sizes = replace(sizes_of("tricky_models.FixedVocabulary"), hidden_size=64, vocab_size=600_000)
+    [warning] = try_whole_model(sizes, 12)
+    assert "recomputation were not checked" in warning
 
 
 def test_a_leak_is_found_in_a_model_too_large_for_real_weights():

@@ -11,7 +11,7 @@ from torch import Tensor
 from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.generation.compiled_decoder import CompiledDecoder
 from tokenmill.inference.generation.cpu_decoder import CpuDecoder, cpu_decoder
-from tokenmill.inference.generation.cpu_products import CpuProducts
+from tokenmill.inference.generation.cpu_matmuls import CpuMatmuls
 from tokenmill.inference.generation.paged_cache import PagedPass, PagedSpan, PageMemory
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.gpu.decoder import GpuDecoder
@@ -73,12 +73,12 @@ class PagedModel:
         self._gpu = GpuDecoder(engine, self._memory) if uses_gpu(engine) else None
         self._compiled: CompiledDecoder | None = None
         self._cpu: CpuDecoder | None = None
-        self._products: CpuProducts | None = None
+        self._matmuls: CpuMatmuls | None = None
         if self._gpu is None and engine.config.compile and is_on("compile"):
             self._compiled = CompiledDecoder(engine.model, self._memory)
         elif self._gpu is None and is_on("cpu_kernels"):
             self._cpu = cpu_decoder(engine.model, self._memory, num_pages * PAGE_SIZE)
-            self._products = CpuProducts(engine.model) if engine.model.config.is_whole else None
+            self._matmuls = CpuMatmuls(engine.model) if engine.model.config.is_whole else None
         self._sources: list[int] = []
         self._targets: list[int] = []
 
@@ -101,7 +101,7 @@ class PagedModel:
         if self._compiled is not None and all(len(each.ids) == each.num_scored == 1 for each in inputs):
             return SequenceOutput(*self._compiled.read(ids, parts, lengths))
         order = sorted(range(len(inputs)), key=lambda index: len(inputs[index].ids))
-        with self._products.applied() if self._products else contextlib.nullcontext():
+        with self._matmuls.applied() if self._matmuls else contextlib.nullcontext():
             output = self._forward_eager([inputs[index] for index in order])
         owners = [index for index in order for _ in range(inputs[index].num_scored)]
         rows = sorted(range(len(owners)), key=owners.__getitem__)
@@ -139,7 +139,7 @@ class PagedModel:
 
     def close(self) -> None:
         """Free the KV cache and the CUDA graphs."""
-        self._gpu = self._compiled = self._cpu = self._products = None
+        self._gpu = self._compiled = self._cpu = self._matmuls = None
         self._memory.clear()
 
     def _outputs(self, states_rh: Tensor | None, inputs: Sequence[SequenceInput]) -> SequenceOutput:

@@ -130,7 +130,7 @@ def _can_capture(engine: EngineLike) -> bool:
     """Recurrent layers keep tensors per sequence, stages poll their sends, some experts count on the host."""
     config, layout = engine.model.config, engine.model.layout
     counts_on_host = config.experts and (config.experts.capacity_factor is not None or layout.expert.size > 1)
-    if config.named_layers or config.is_whole:  # the code of others may do any of these
+    if config.named_layers or config.is_whole:  # external code may do any of these
         return False
     is_asked = engine.config.cuda_graphs or engine.config.compile
     return is_asked and not counts_on_host and config.recurrent is None and layout.pp.size == 1

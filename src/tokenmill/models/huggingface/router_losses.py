@@ -13,7 +13,7 @@ published files leave off. A training therefore names these weights and does not
 import json
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from decimal import Decimal
 from typing import Any
 
@@ -22,7 +22,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 
 __all__: list[str] = []
 
-_LOSS_KEY = re.compile(r"(^|_)(aux|balance|balancing|z)_loss")
+_LOSS_KEY = re.compile(r"(^|_)(aux|balance|balancing|z)_loss|^moe_loss_weight$")
 _EXPERTS_KEY = re.compile(r"(num|n|moe_num)(_local|_routed)?_experts")
 _USUAL_BALANCE_LOSS = 0.01
 """That of the presets."""
@@ -86,22 +86,29 @@ def describe_unbalanced(model: TransformerConfig, prefix: str = "") -> tuple[str
 
 
 def _describe_whole(config: str) -> tuple[str, ...]:
-    """Return the warning for a model that transformers runs, if it has experts."""
-    content = json.loads(config)
-    content |= content.get("text_config") or {}
-    counts = (value for key, value in content.items() if _EXPERTS_KEY.fullmatch(key))
-    if not any(isinstance(count, int) and count > 1 for count in counts):
+    """Return the warning for a model that transformers runs, if it has experts or a published router loss."""
+    parts = list(_list_nested(json.loads(config)))
+    values = [value for part in parts for key, value in part.items() if _EXPERTS_KEY.fullmatch(key)]
+    counts = [value for value in values if isinstance(value, int)]
+    weights = {key: weight for part in parts for key, weight in (read_router_losses(part) or {}).items()}
+    published = ", ".join(f"{key} {weight:g}" for key, weight in weights.items())
+    if not counts and published:  # its family may have another name for the number of experts
+        return (f"through transformers the published {published} is not applied",)
+    if max(counts, default=0) <= 1:
         return ()
-    published = ", ".join(f"{key} {weight:g}" for key, weight in (read_router_losses(content) or {}).items())
-    return (
-        "through transformers the experts train without balancing, so a few may get all tokens"
-        + (
-            f"; the published {published} is not applied, since it depends on the microbatch"
-            if published
-            else ""
-        )
-        + ". To freeze the routers: optimizer.rules: [{names: '[.](gate|router)[.]', frozen: true}]",
-    )
+    text = "through transformers the experts train without balancing, so a few may get all tokens"
+    if published:
+        text += f"; the published {published} is not applied, since it depends on the microbatch"
+    rule = "optimizer.rules: [{names: '[.](gate|router)[.]', frozen: true}]"
+    return (f"{text}. To freeze the routers: {rule}",)
+
+
+def _list_nested(content: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+    """Yield a config and all configs within it, such as ``text_config`` or DBRX's ``ffn_config``."""
+    yield content
+    for value in content.values():
+        if isinstance(value, Mapping):
+            yield from _list_nested(value)
 
 
 def _describe_fix(options: Mapping[str, float], prefix: str) -> str:

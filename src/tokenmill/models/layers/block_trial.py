@@ -16,6 +16,7 @@ from tokenmill.custom import blaming, source_of
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.models.layers.measure import build_as_trained
 from tokenmill.models.layers.protocol import Layer, Mixer
+from tokenmill.models.layers.trial_checks import refusing_random_numbers
 from tokenmill.models.transformer_config import TransformerConfig
 
 __all__: list[str] = []
@@ -120,7 +121,7 @@ class BlockTrial:
         return outputs.detach().clone()
 
     def draw_inputs(self, seed: int, length: int = SHORT_LENGTH) -> Tensor:
-        """Return two inputs, as one tensor [2, 2, length, hidden_size] that nobody may change."""
+        """Return two inputs, as one tensor [2, 2, length, hidden_size] that must not be changed."""
         return _draw_inputs(seed, length, self._width)
 
     def refuse(
@@ -179,16 +180,13 @@ class BlockTrial:
     def check_repeats(self) -> None:
         """Check that a call changes nothing, and that a second one gives the same result."""
         buffers = {name: value.clone() for name, value in self._module.named_buffers()}
-        random_state = torch.get_rng_state()
         inputs, others = self.draw_inputs(0)
         given = inputs.clone()
-        first = self._module(given).detach().clone()
-        if not torch.equal(given, inputs):
-            raise self.refuse("changes its input in place", fix="write x = x + y, not x += y")
-        self._check_finite(first)
-        if not torch.equal(random_state, torch.get_rng_state()):
-            fix = "leave out dropout and noise: recomputation and resumed runs would draw other numbers"
-            raise self.refuse("draws random numbers in its forward pass", fix=fix)
+        with refusing_random_numbers(self.refuse):
+            first = self._module(given).detach().clone()
+            if not torch.equal(given, inputs):
+                raise self.refuse("changes its input in place", fix="write x = x + y, not x += y")
+            self._check_finite(first)
         self.call(others)
         again = self.call(inputs)
         now = dict(self._module.named_buffers())

@@ -8,9 +8,7 @@ each differently; in a large model they are made narrower for that. ``block_tria
 """
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
-from typing import Any
+from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -27,6 +25,7 @@ from tokenmill.models.layers.block_trial import (
 from tokenmill.models.layers.custom import build_plain
 from tokenmill.models.layers.measure import build_on_meta, list_blocks
 from tokenmill.models.layers.protocol import Layer
+from tokenmill.models.layers.trial_checks import check_registered, list_narrow_models
 from tokenmill.models.parameter_shapes import OUTSIDE_WIDTH
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout
@@ -41,9 +40,6 @@ _MAX_QUICK_PARAMETERS = 1 << 21
 """Parameters of a layer in all blocks together, above which a narrower model saves time."""
 _MAX_TOTAL_PARAMETERS = 1 << 26
 """Parameters of the blocks that are tried if the layer cannot be made narrower."""
-_NARROW_WIDTHS = (64, 256, 1024)
-"""Widths to try in turn; a layer's own options, such as the size of its heads, may rule out the first."""
-_NARROW_HEADS = 4
 _MAX_NARROW_SIZE = 8
 """Largest dim that is assumed not to grow with the width of a model, as a convolution's kernel does not."""
 _ANY_LENGTH = (
@@ -80,7 +76,7 @@ def _try_layer(kind: Layer, config: TransformerConfig, seq_len: int) -> list[str
     if size <= MAX_TRIED_PARAMETERS:
         BlockTrial(kind, config, blocks[0], seq_len).run_as_built()
     is_large = size * len(blocks) > _MAX_QUICK_PARAMETERS
-    for narrow in _list_narrow_models(config) if is_large else ():
+    for narrow in list_narrow_models(config) if is_large else ():
         try:
             if kind.count_parameters(narrow, blocks[0]) * len(blocks) <= _MAX_TOTAL_PARAMETERS:
                 return _try_blocks(kind, narrow, blocks, seq_len)
@@ -101,22 +97,6 @@ def _try_layer(kind: Layer, config: TransformerConfig, seq_len: int) -> list[str
             "smaller hidden_size; plan a narrower model once to check the other blocks"
         )
     return warnings
-
-
-def _list_narrow_models(config: TransformerConfig) -> Iterator[TransformerConfig]:
-    """Yield models with the same blocks and smaller widths, the narrowest first."""
-    for width in [width for width in _NARROW_WIDTHS if width < config.hidden_size]:
-        sizes: dict[str, Any] = {"hidden_size": width}
-        sizes["intermediate_size"] = min(config.intermediate_size, 2 * width)
-        num_kv_heads = _NARROW_HEADS if config.num_kv_heads == config.num_heads else _NARROW_HEADS // 2
-        heads = {"num_heads": _NARROW_HEADS, "num_kv_heads": num_kv_heads, "head_dim": width // _NARROW_HEADS}
-        for changes in (sizes | heads, sizes):
-            try:
-                narrow = replace(config, **changes)
-            except ConfigError:  # options such as rope_dim need the heads as they are
-                continue
-            yield narrow
-            break
 
 
 def _try_blocks(kind: Layer, config: TransformerConfig, blocks: Sequence[int], seq_len: int) -> list[str]:
@@ -168,14 +148,7 @@ def _check_own_parameters(kind: Layer, modules: Mapping[int, nn.Module], rebuilt
 def _check_names(kind: Layer, module: nn.Module) -> None:
     """Refuse a tensor that the module has not registered, or has registered twice."""
     where = source_of(type(module)) if type(module).__module__[:6] != "torch." else source_of(kind.build)
-    for part in module.modules():
-        for name in [name for name, value in vars(part).items() if isinstance(value, Tensor)]:
-            raise ConfigError(
-                f"{kind.title} has a tensor that is neither a parameter nor a buffer",
-                where=where,
-                got=name,
-                fix=f"self.register_buffer({name!r}, …), which moves it to the device with the model",
-            )
+    check_registered(module, kind.title, where)
     if shared := dict(module.named_parameters(remove_duplicate=False)).keys() - _shapes(module).keys():
         raise ConfigError(
             f"{kind.title} has a parameter under two names",

@@ -145,7 +145,7 @@ class TransformersModel(WholeKind):
         return self.attention
 
     def describe(self) -> str:
-        """Return the line that tells a user how the model runs."""
+        """Return the message that reports how the model runs."""
         decoding = "sequences are not packed, and decode one at a time"
         if self.attention:
             decoding = "it takes tokenmill's attention"

@@ -6,6 +6,7 @@
 """
 
 import contextvars
+import copy
 import functools
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -28,7 +29,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.attention import PassAttention
 from tokenmill.models.whole.kinds import OwnModule, WholeKind, arguments_of
 from tokenmill.models.whole.own import Constructed, build_on_cpu
-from tokenmill.models.whole.tensors import EMBED, HEAD, Bindings, blocks_of, is_learnt, stored_shape
+from tokenmill.models.whole.tensors import EMBED, HEAD, Bindings, blocks_of
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.parts import Chunk, vocabulary_part
 
@@ -50,7 +51,7 @@ class BlockCall(ForwardContext):
 
 
 class _Block(nn.Module):
-    """Holds the tensors of a block, and stands for it towards a ``BlockWrapper``."""
+    """Holds the tensors of a block, and is what a ``BlockWrapper`` gets in its place."""
 
     def forward(self, x: Tensor, call: BlockCall) -> Tensor:
         return call.run(x)
@@ -59,7 +60,7 @@ class _Block(nn.Module):
 class _Invocation:
     """The arguments of a block's call, kept so that a recomputation gets them as they were.
 
-    Blocks may add to a list or a dict that later blocks read. Only the first run gets the originals.
+    Blocks may add to a list, a dict or a cache that later blocks read. Only the first run gets the originals.
     """
 
     def __init__(self, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -94,6 +95,11 @@ def _copy_containers(value: Any) -> Any:
         return type(value)(map(_copy_containers, value))
     if type(value) is dict:
         return {key: _copy_containers(each) for key, each in value.items()}
+    # XLM, for one, fills a cache of transformers even in training.
+    if any(cls.__module__ == "transformers.cache_utils" for cls in type(value).__mro__):
+        cache = copy.copy(value)
+        vars(cache).update(_copy_containers(vars(value)))
+        return cache
     return value
 
 
@@ -209,21 +215,14 @@ class WholeModel(Transformer):
             self._keep_initial_values(self._kind)
 
     def _keep_initial_values(self, kind: OwnModule) -> None:
-        """Let parameters start as the constructor sets them from the run's seed, and buffers from seed 0."""
-        for name, (place, *_) in self.bindings.named.items():
+        """Let all stored tensors start as one call of the constructor sets them, from the run's seed."""
+        for name in self.bindings.named:
             if name == HEAD and self.head is None:
                 continue
             path, _, leaf = name.rpartition(".")
-            holder = vars(self.get_submodule(path))
-            if is_learnt(name, place.value):
-                source = self.tied.get(name, name)
-                draw = Constructed(kind, self.config, self.bindings.named[source][0].path, source)
-                holder.setdefault("draws", {})[leaf] = draw
-                continue
-            value = place.value
-            if value.is_meta:  # a frozen parameter
-                value = build_on_cpu(kind, self.config, 0).get_parameter(place.path).detach()
-            holder.setdefault("buffer_values", {})[leaf] = value.reshape(stored_shape(value))
+            source = self.tied.get(name, name)
+            draw = Constructed(kind, self.config, self.bindings.named[source][0].path, source)
+            vars(self.get_submodule(path)).setdefault("draws", {})[leaf] = draw
 
     def forward(
         self,
@@ -347,7 +346,7 @@ class WholeModel(Transformer):
         return {name: losses[name].sum(dtype=exact) for name in sorted(losses)}
 
     def head_operands(self, hidden: Tensor) -> tuple[Tensor, Tensor]:
-        """Return hidden states and a weight whose product is the logits; a bias is one more column."""
+        """Return hidden states and a weight whose matmul gives the logits; a bias is one more column."""
         if not self._bias:
             return hidden, self.head_weight
         ones = hidden.new_ones(*hidden.shape[:-1], _BIAS_COLUMNS)

@@ -17,15 +17,17 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 from tokenmill.custom import blaming
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers.named import module_options
+from tokenmill.models.layers.trial_checks import check_registered
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.kinds import OwnModule
+from tokenmill.models.whole.tensors import list_places
 from tokenmill.parallel.parts import Shape
 
 __all__: list[str] = []
 
 
-def build_on_meta(kind: OwnModule, config: TransformerConfig) -> nn.Module:
-    """Build a module whose parameters take no memory, and whose buffers have the values of seed 0.
+def build_on_meta(kind: OwnModule, config: TransformerConfig, seed: int = 0) -> nn.Module:
+    """Build a module whose parameters take no memory, and whose buffers have the values of a seed.
 
     Raises:
         ConfigError: the constructor fails, or the module lacks a part.
@@ -34,9 +36,9 @@ def build_on_meta(kind: OwnModule, config: TransformerConfig) -> nn.Module:
     # A constructor may read the values of its parameters. A real fault shows again on the CPU.
     hook: Any = _move_to_meta  # torch uses its result, although the annotation says None
     with register_module_parameter_registration_hook(hook), contextlib.suppress(ConfigError):
-        module = _construct(kind, config, seed=0)
+        module = _construct(kind, config, seed=seed)
     if module is None:
-        module = _construct(kind, config, seed=0)
+        module = _construct(kind, config, seed=seed)
     _check_parts(kind, config, module)
     _check_tensors(kind, module)
     return module
@@ -94,6 +96,7 @@ def _check_tensors(kind: OwnModule, module: nn.Module) -> None:
     def refuse(what: str, name: str, fix: str) -> ConfigError:
         return ConfigError(f"{kind.title} {what}", where=kind.source, got=name, fix=fix)
 
+    check_registered(module, kind.title, kind.source)
     for name, value in module.named_parameters(remove_duplicate=False):
         if name in ("embed.weight", "head.weight") and not value.requires_grad:
             rule = f"optimizer.rules: [{{names: '^{name}', frozen: true}}]"
@@ -103,6 +106,25 @@ def _check_tensors(kind: OwnModule, module: nn.Module) -> None:
     for name, buffer in module.named_buffers():
         if buffer.is_meta:
             raise refuse("makes a buffer from a parameter", name, "make both from the same plain tensor")
+
+
+def check_constants(kind: OwnModule, config: TransformerConfig) -> None:
+    """Raise ConfigError for a buffer that no checkpoint holds although its values depend on the seed."""
+
+    def list_constants(seed: int) -> dict[str, Tensor]:
+        places = list_places(build_on_meta(kind, config, seed))
+        return {place.path: place.value.nan_to_num() for place in places if not place.is_stored}
+
+    first = list_constants(0)
+    second = list_constants(1) if first else {}
+    for name, value in second.items():
+        if name not in first or not value.equal(first[name]):
+            raise ConfigError(
+                f"{kind.title} has a random buffer that checkpoints do not hold",
+                where=kind.source,
+                got=f"{name} ({value.dtype})",
+                fix="register it without persistent=False, as a float32 or int64 tensor",
+            )
 
 
 def _describe(part: object) -> str:
@@ -121,16 +143,18 @@ def build_on_cpu(kind: OwnModule, config: TransformerConfig, seed: int) -> nn.Mo
 
 @dataclass(frozen=True)
 class Constructed:
-    """Initialiser that gives a parameter the values of its model's constructor."""
+    """Initialiser that gives a parameter or a buffer the values of its model's constructor."""
 
     kind: OwnModule
     config: TransformerConfig
     path: str
-    """The name of the parameter in the custom module."""
+    """The name of the tensor in the custom module."""
     name_in_layer: str
     """Its name in a checkpoint; ``draw_box`` leaves this out of the seed, so that all have the same."""
 
     def __call__(self, shape: Shape, generator: torch.Generator) -> Tensor:
-        """Return the whole parameter."""
+        """Return the whole tensor."""
         whole = build_on_cpu(self.kind, self.config, generator.initial_seed())
-        return whole.get_parameter(self.path).detach().reshape(shape)
+        owner, _, attribute = self.path.rpartition(".")
+        value: Tensor = getattr(whole.get_submodule(owner), attribute)
+        return value.detach().reshape(shape)

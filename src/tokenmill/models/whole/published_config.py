@@ -10,6 +10,7 @@ Nothing here knows a family. The model runs on stand-in weights, which shows
 import contextlib
 import functools
 import json
+import logging
 import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping
@@ -51,6 +52,7 @@ _PADDING_UNIT = 16
 """Engines pad rows to multiples of this, and the padding must have positions too."""
 _PROBES = (1e-2, 1e6, -40.0, 40.0, -7.0, 7.0, -1.0, 1.0)
 """Outputs of the head: the first shows a factor, the second a soft cap, and the others confirm both."""
+_log = logging.getLogger("tokenmill.models")
 
 
 def describe_model(content: Mapping[str, Any], where: str) -> tuple[TransformerConfig, int]:
@@ -105,14 +107,14 @@ def _read_code(folder_url: str) -> str:
 @contextlib.contextmanager
 def _quietly() -> Iterator[None]:
     """Hide the advice of transformers about trials that the user did not ask for."""
-    logging = import_transformers().logging
-    before = logging.get_verbosity()
-    logging.set_verbosity(logging.CRITICAL)
+    theirs = import_transformers().logging
+    before = theirs.get_verbosity()
+    theirs.set_verbosity(logging.CRITICAL)
     try:
         with warnings.catch_warnings(action="ignore"):
             yield
     finally:
-        logging.set_verbosity(before)
+        theirs.set_verbosity(before)
 
 
 @functools.lru_cache(maxsize=8)  # a plan asks several times
@@ -221,7 +223,9 @@ def _find_lengths(model: Any, seen: Observation) -> tuple[int, int]:
     limit = min(limits, default=0)
     for value in seen.readers:
         is_table = value.dim() == 2 and 0 <= len(value) - stated <= 2 and not rope
-        if is_table and value is not model.get_input_embeddings().weight:
+        # GPT-J copies its buffer of positions before it looks rows up.
+        is_indexed = value in seen.indexed or not isinstance(value, nn.Parameter)
+        if is_table and is_indexed and value is not model.get_input_embeddings().weight:
             limit = stated - stated % _PADDING_UNIT
     return limit or stated or _UNKNOWN_SEQ_LEN, limit
 
@@ -238,21 +242,26 @@ def _choose_decoding(config: TransformerConfig, kind: TransformersModel, ids: Te
     own.check_causal()
     own.check_blocks()
     own.check_backward()
-    with contextlib.suppress(Exception):  # families refuse another attention in many ways
+    try:
         attending = _with_attention(replace(config, transformers=replace(kind, attention=True)), ids)
         trial = _start_trial(attending)
         if are_close(trial.run(ids), own.run(ids)):
             trial.check_packing()
             return attending
+        _log.info("%s keeps its own attention: tokenmill's gives other results", kind.model_type)
+    except Exception as error:  # families refuse another attention in many ways
+        _log.info("%s keeps its own attention: %s: %s", kind.model_type, type(error).__name__, error)
     for cache in ("counts", "takes_positions"):
         cached = replace(config, transformers=replace(kind, cache=cache))
-        with contextlib.suppress(TokenmillError):
+        try:
             trial = _start_trial(cached)
             trial.check_state(_find_padding_id(own.module, config.vocab_size))
             state: dict[str, Any] = {}
             trial.run(ids, state=state)
             if state["cache"].arguments:  # some families return none, and so read the whole sequence again
                 return cached
+        except TokenmillError as error:
+            _log.info("%s cannot decode from its cache in the mode %r: %s", kind.model_type, cache, error)
     return config
 
 

@@ -28,7 +28,7 @@ from tokenmill.models.whole.tensors import list_paths, root_of, stored_shape
 
 __all__: list[str] = []
 
-_MIN_ALONE_VALUES = 1 << 24
+_MIN_OWN_GROUP_VALUES = 1 << 24
 """A tensor of this size is exported by itself; smaller ones go with the others of their block."""
 _log = logging.getLogger("tokenmill.models")
 
@@ -159,7 +159,7 @@ class ExportedTensors:
 
     def _split(self, names: list[str]) -> list[list[str]]:
         """Set the large tensors of a unit apart, if that gives the same files."""
-        large = [name for name in names if self.count_values([name]) >= _MIN_ALONE_VALUES]
+        large = [name for name in names if self.count_values([name]) >= _MIN_OWN_GROUP_VALUES]
         groups = [[name] for name in large] + [[name for name in names if name not in large]]
         if not large:
             return groups

@@ -1,6 +1,6 @@
 """Running a whole model of any size on a CPU, in a second and without its weights.
 
-Small tensors get random values. A large matrix is one number with strides of zero, and its product with a
+Small tensors get random values. A large matrix is one number with strides of zero, and its matmul with a
 vector is replaced by the difference of two of that vector's entries. That is a linear map like any other, so
 the model's own code decides which tokens meet, and its branches on values work as they do with real weights.
 """
@@ -31,10 +31,11 @@ _MIN_WIDTH = 32
 """A tensor with a narrower last dim, such as the kernel of a convolution, is no matrix."""
 _CHUNK_LEN = 8
 _SHIFT = 7
-"""Distance of the two entries that make a product; odd, so that it crosses the pairs of RoPE."""
+"""Distance of the two entries that stand in for a matmul; odd, so that it crosses the pairs of RoPE."""
 _DispatchMode: Any = require_internal("torch.utils._python_dispatch.TorchDispatchMode", "whole models")
 _OPERANDS = {"mm": 0, "bmm": 0, "_grouped_mm": 0, "grouped_mm_fallback": 0, "addmm": 1, "baddbmm": 1}
 """Matmul -> the place of its first factor among its arguments."""
+_LOOKUPS = ("embedding", "index", "index_select", "gather")
 
 
 def fill_stand_ins(root: nn.Module, dtype: torch.dtype = torch.float32, seed: int = 0) -> None:
@@ -88,7 +89,7 @@ def factors_of(name: str, args: Any) -> tuple[Tensor, Tensor] | None:
     return args[_OPERANDS[name]], args[_OPERANDS[name] + 1]
 
 
-class StandIns(_DispatchMode):  # type: ignore[misc]  # torch's class is looked up at run time
+class StandIns(_DispatchMode):  # type: ignore[misc]  # torch's class is imported at run time
     """Within it, a module of ``fill_stand_ins`` can run.
 
     Args:
@@ -151,6 +152,8 @@ class Observation:
     """Module that was called -> the autograd node of each of its results."""
     readers: dict[Tensor, list[tuple[nn.Module, ...]]] = field(default_factory=lambda: defaultdict(list))
     """Parameter that was read -> for each read the modules that were running, the innermost last."""
+    indexed: set[Tensor] = field(default_factory=set)
+    """The tensors from which rows were looked up or sliced, other than for a matmul."""
 
 
 @contextlib.contextmanager
@@ -164,7 +167,12 @@ def observing(root: nn.Module) -> Iterator[Observation]:
         for argument in args:
             for value in argument if isinstance(argument, list | tuple) else (argument,):
                 if isinstance(value, Tensor) and value.untyped_storage() in tensors:
-                    found.readers[tensors[value.untyped_storage()]].append(tuple(running))
+                    record(name, value, tensors[value.untyped_storage()])
+
+    def record(name: str, view: Tensor, whole: Tensor) -> None:
+        found.readers[whole].append(tuple(running))
+        if name in _LOOKUPS or (view.numel() < whole.numel() and name not in _OPERANDS):
+            found.indexed.add(whole)
 
     def leave(module: nn.Module, _: Any, result: Any) -> None:
         running.pop()

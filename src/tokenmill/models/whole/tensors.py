@@ -5,7 +5,7 @@
     other.…                      all the rest, also what several blocks share
 
 Sharding, checkpoints and LoRA replace parameters and layers. They do so in a tree of plain holders, in which
-each tensor stands once. Before a pass, the module gets the present objects, wherever it has them.
+each tensor is held once. Before a pass, the module gets the present objects, wherever it has them.
 """
 
 import functools
@@ -68,7 +68,7 @@ def root_of(module: nn.Module) -> nn.Module:
 
 
 def blocks_of(module: nn.Module) -> list[nn.Module]:
-    """Return the blocks of a whole model; one that is shared stands there several times."""
+    """Return the blocks of a whole model; one that is shared is listed several times."""
     layers: Any = module.layers
     return list(layers)
 

@@ -150,8 +150,8 @@ class _Costs:
             setattr(self, name, max(own, value) if name == "largest" else own + value)
 
 
-class _Way(NamedTuple):
-    """A way to trace."""
+class _TraceMode(NamedTuple):
+    """Options of one attempt to trace a model."""
 
     stride: int
     has_values: bool = True
@@ -165,16 +165,16 @@ def _trace_lengths(config: TransformerConfig, value_bytes: int) -> tuple[int, li
     """Return a stride, and the costs of the blocks at one, two and three times that length."""
     # A model with a table of positions may have room only for shorter lengths.
     limit = (config.learned_positions or 3 * _STRIDE) // 3
-    ways = [_Way(_STRIDE, has_values=False), _Way(_CPU_STRIDE), _Way(_CPU_STRIDE // 16)]
+    modes = [_TraceMode(_STRIDE, has_values=False), _TraceMode(_CPU_STRIDE), _TraceMode(_CPU_STRIDE // 16)]
     if config.transformers is not None:
-        ways = [each for way in ways for each in (way._replace(skips_repeats=True), way)]
+        modes = [each for mode in modes for each in (mode._replace(skips_repeats=True), mode)]
     dtypes = dict.fromkeys([_DTYPES[value_bytes], torch.float32])  # the trial warns if bfloat16 fails
     with on_cpu(), warnings.catch_warnings(action="ignore"), _without_logs():
-        for dtype, way in itertools.product(dtypes, ways):
-            shortened = way._replace(stride=min(way.stride, limit))
+        for dtype, mode in itertools.product(dtypes, modes):
+            shortened = mode._replace(stride=min(mode.stride, limit))
             with contextlib.suppress(TokenmillError):
                 return shortened.stride, _trace_thrice(config, dtype, shortened)
-        return 1, _trace_thrice(config, torch.float32, _Way(1))
+        return 1, _trace_thrice(config, torch.float32, _TraceMode(1))
 
 
 @contextlib.contextmanager
@@ -188,15 +188,17 @@ def _without_logs() -> Iterator[None]:
         logging.disable(before)
 
 
-def _trace_thrice(config: TransformerConfig, dtype: torch.dtype, way: _Way) -> list[Mapping[int, _Costs]]:
+def _trace_thrice(
+    config: TransformerConfig, dtype: torch.dtype, mode: _TraceMode
+) -> list[Mapping[int, _Costs]]:
     fake_mode = require_internal("torch._subclasses.FakeTensorMode", "plans of whole models")
-    trial = ModelTrial(config, way.stride, dtype)
+    trial = ModelTrial(config, mode.stride, dtype)
     trial.module.train()
     traces = []
-    for length in (way.stride, 2 * way.stride, 3 * way.stride):
-        ids = trial.draw_ids(1).repeat(1, 3 * way.stride)[:, :length]
-        with contextlib.nullcontext() if way.has_values else fake_mode(allow_non_fake_inputs=True):
-            traces.append(_Tracer(trial, way).run(ids))
+    for length in (mode.stride, 2 * mode.stride, 3 * mode.stride):
+        ids = trial.draw_ids(1).repeat(1, 3 * mode.stride)[:, :length]
+        with contextlib.nullcontext() if mode.has_values else fake_mode(allow_non_fake_inputs=True):
+            traces.append(_Tracer(trial, mode).run(ids))
     return traces
 
 
@@ -227,9 +229,9 @@ class _WithFusedAttention(TorchFunctionMode):
 class _Tracer:
     """Adds up the costs of one forward pass, by the block that is running."""
 
-    def __init__(self, trial: ModelTrial, way: _Way) -> None:
+    def __init__(self, trial: ModelTrial, mode: _TraceMode) -> None:
         self._trial = trial
-        self._way = way
+        self._mode = mode
         self._blocks = blocks_of(trial.module)
         self._num_operations = 0
         self._costs: dict[int, _Costs] = defaultdict(_Costs)
@@ -253,7 +255,7 @@ class _Tracer:
         outer = self._now
         self._now = _Costs(inputs=max((each.nbytes for each in inputs if each.requires_grad), default=0))
         if (
-            self._way.skips_repeats and len(alike) > 1
+            self._mode.skips_repeats and len(alike) > 1
         ):  # the first one also saves what all share, such as RoPE
             costs, earlier = alike[1]
             result = earlier.clone() if isinstance(earlier, Tensor) else earlier
@@ -275,7 +277,7 @@ class _Tracer:
 
     def _watch(self, name: str, args: Any, result: Any) -> None:
         self._num_operations += 1
-        if self._num_operations > _MAX_OPERATIONS and not self._way.has_values:
+        if self._num_operations > _MAX_OPERATIONS and not self._mode.has_values:
             raise ConfigError("a block loops over its tokens, which would take minutes at these lengths")
         if not isinstance(result, Tensor):
             return

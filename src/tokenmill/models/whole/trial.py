@@ -8,6 +8,7 @@ import contextlib
 import functools
 import re
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -17,12 +18,14 @@ from torch.utils.checkpoint import checkpoint
 
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.kernels.attention import attention
+from tokenmill.models.layers.trial_checks import list_narrow_models, refusing_random_numbers
 from tokenmill.models.parameters import fill_buffers
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.attention import PassAttention
 from tokenmill.models.whole.kinds import OwnModule, arguments_of
 from tokenmill.models.whole.model import call_module
+from tokenmill.models.whole.own import check_constants
 from tokenmill.models.whole.stand_ins import (
     MAX_REAL_VALUES,
     Observation,
@@ -38,13 +41,14 @@ from tokenmill.models.whole.stand_ins import (
     shorten_chunks,
     without_saving,
 )
-from tokenmill.models.whole.tensors import blocks_of, name_tensors, root_of
+from tokenmill.models.whole.tensors import blocks_of, list_places, name_tensors, root_of
 
 __all__: list[str] = []
 
 MAX_TRIAL_LEN = 512
 _MIN_TRIAL_LEN = 12
 _MAX_SHORT_LEN = 16
+_NARROW_VOCAB_SIZE = 256
 _TOLERANCE = 2e-4
 """Relative difference of a token's state that other shapes of matmuls explain, in float32."""
 _LEAK_TOLERANCE = 1e-5
@@ -223,7 +227,7 @@ class ModelTrial:
     def check_state(self, padding_id: int | None = None) -> None:
         """Check that a sequence that is continued piece by piece gives the results of the whole.
 
-        The sequence holds ``padding_id``, to which RoBERTa's kin give a position only when they have a cache.
+        The sequence holds ``padding_id``, which models like RoBERTa give a position only with a cache.
         """
         if not self._holds(functools.partial(self._continues, padding_id)):
             fix = "put all that the next call needs into state, and change none of it in place"
@@ -303,6 +307,8 @@ def try_whole_model(config: TransformerConfig, seq_len: int) -> tuple[str, ...]:
 @functools.lru_cache(maxsize=16)
 @torch.inference_mode(mode=False)
 def _try_cached(config: TransformerConfig, length: int) -> tuple[str, ...]:
+    assert isinstance(config.whole, OwnModule)
+    check_constants(config.whole, config)
     trial = ModelTrial(config, length)
     parts: Any = trial.module
     if (parts.head.weight is parts.embed.weight) != config.tied_embeddings:
@@ -314,16 +320,41 @@ def _try_cached(config: TransformerConfig, length: int) -> tuple[str, ...]:
     for is_training in (True, False):
         trial.module.train(is_training)
         trial.check_causal()
+        with refusing_random_numbers(trial.refuse):
+            trial.run(trial.draw_ids(1)[:, :_MIN_TRIAL_LEN])
         trial.check_blocks()
         if "attend" in arguments:
             trial.check_packing()
     if "state" in arguments and "attend" not in arguments:
         trial.check_state()
     trial.module.train()
-    if config.num_parameters <= MAX_REAL_VALUES and not _recomputes_alike(config, trial):
-        fix = "pass values between blocks as arguments and results, not in attributes or global variables"
-        raise trial.refuse("gives other gradients when its blocks are recomputed", fix)
-    return (*_warn_of_unused(trial), *_warn_of_bfloat16(config))
+    warnings = _check_recomputation(config)
+    return (*warnings, *_warn_of_unused(trial), *_warn_of_rounded_buffers(trial), *_warn_of_bfloat16(config))
+
+
+def _check_recomputation(config: TransformerConfig) -> tuple[str, ...]:
+    """Compare gradients with real weights, in a narrow model if this one is large; warn if there is none."""
+    candidates = [config]
+    if config.num_parameters > MAX_REAL_VALUES:
+        fewer_tokens = replace(config, vocab_size=min(config.vocab_size, _NARROW_VOCAB_SIZE))
+        candidates = [*list_narrow_models(fewer_tokens), fewer_tokens]
+    for small in candidates:
+        try:
+            if small.num_parameters > MAX_REAL_VALUES:
+                continue
+            trial = ModelTrial(small, _MIN_TRIAL_LEN)
+            trial.module.train()
+            trial.run(trial.draw_ids(1))
+        except TokenmillError:  # the module may not allow these sizes
+            continue
+        if not _recomputes_alike(small, trial):
+            fix = "pass values between blocks as arguments and results, not in attributes or global variables"
+            raise trial.refuse("gives other gradients when its blocks are recomputed", fix)
+        return ()
+    return (
+        "the model's gradients under recomputation were not checked, since it fails or stays large with a "
+        f"smaller hidden_size and vocab_size; plan it once with at most {MAX_REAL_VALUES:,} parameters",
+    )
 
 
 def _recomputes_alike(config: TransformerConfig, trial: ModelTrial) -> bool:
@@ -363,6 +394,21 @@ def _warn_of_unused(trial: ModelTrial) -> Iterator[str]:
     ]
     if names:
         yield f"{len(names)} parameters got no gradient in a trial, such as {', '.join(names[:3])}"
+
+
+def _warn_of_rounded_buffers(trial: ModelTrial) -> Iterator[str]:
+    rounded: dict[str, dict[str, None]] = {}
+    for place in list_places(trial.module):
+        value = place.value
+        if isinstance(value, nn.Parameter) or place.is_exact or not value.is_floating_point():
+            continue
+        if not torch.allclose(value.bfloat16().to(value.dtype), value, rtol=0, atol=0, equal_nan=True):
+            rounded.setdefault(type(place.owner).__name__, {})[place.attribute] = None
+    for owner, names in rounded.items():
+        yield (
+            f"bfloat16, the default on GPUs, rounds the buffer {', '.join(names)} of {owner}; "
+            f"to keep it in float32, add {tuple(names)} to the class attribute `exact` of {owner}"
+        )
 
 
 def _warn_of_bfloat16(config: TransformerConfig) -> Iterator[str]:

@@ -64,6 +64,11 @@ def describe_verdict(groups: Sequence[_Row]) -> str:
     sound = [group for group in groups if not group["num_diverged"]]
     if not all(map(_is_complete, sound)):
         return "None is the best yet: each group needs the results of all its seeds, and at least two."
+    if sound[0]["stderr"] == 0 and any(group["stderr"] == 0 for group in sound[1:]):
+        return (
+            "None is the best: the seeds changed nothing, so the noise is unknown. "
+            "Sweep a seed that the result depends on, such as that of the training."
+        )
     num_close = sum(not _is_beaten(group) for group in sound)
     return (
         f"None is the best: {num_close} groups do not differ by more than their seeds explain ({test}). "
@@ -98,12 +103,13 @@ def _estimate_stderr(group: Sequence[_Row]) -> float | None:
 
 
 def _compute_p_value(leader: Sequence[_Row], group: Sequence[_Row]) -> float | None:
-    """Return the largest p-value over the seed keys; None unless each has two seeds with results in both."""
+    """Return the largest p-value over the seed keys that have an effect; each needs two results in both."""
     keys = _list_seed_keys([*leader, *group])
     pairs = [(_average_by_seed(leader, key), _average_by_seed(group, key)) for key in keys]
     if any(len(means) < 2 for pair in pairs for means in pair):
         return None
-    return max((welch_p_value(*pair) for pair in pairs), default=None)
+    found = [welch_p_value(*pair) for pair in pairs]
+    return max((each for each in found if each is not None), default=None)
 
 
 def _list_seed_keys(rows: Sequence[_Row]) -> list[str]:

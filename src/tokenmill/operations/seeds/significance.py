@@ -1,4 +1,4 @@
-"""Mean and standard error over seeds, and Welch's t-test of two such means."""
+"""Mean and standard error over seeds, Welch's t-test of two such means, and Student's t distribution."""
 
 import math
 import statistics
@@ -19,19 +19,25 @@ def standard_error(values: Sequence[float]) -> float | None:
     return math.sqrt(statistics.variance(values) / len(values)) if len(values) > 1 else None
 
 
-def welch_p_value(first: Sequence[float], second: Sequence[float]) -> float:
+def welch_p_value(first: Sequence[float], second: Sequence[float]) -> float | None:
     """Return the two-sided p-value of equal means, for two samples of at least two values each.
 
-    Their variances may differ, as those of a good and of too high a learning rate do.
+    Their variances may differ, as those of a good and of too high a learning rate do. If neither sample
+    varies, the noise is unknown, and the result is None.
     """
     difference = statistics.mean(first) - statistics.mean(second)
     variances = [statistics.variance(sample) / len(sample) for sample in (first, second)]
     total = sum(variances)
-    if not difference or not total:
-        return 0.0 if difference else 1.0
+    if not total:
+        return None
     shares = [variance / total for variance in variances]
     freedom = 1 / (shares[0] ** 2 / (len(first) - 1) + shares[1] ** 2 / (len(second) - 1))
-    return _incomplete_beta(freedom / (freedom + difference * difference / total), freedom / 2, 0.5)
+    return t_p_value(difference / math.sqrt(total), freedom)
+
+
+def t_p_value(t: float, freedom: float) -> float:
+    """Return the probability that Student's t with these degrees of freedom is farther from 0 than ``t``."""
+    return _incomplete_beta(freedom / (freedom + t * t), freedom / 2, 0.5)
 
 
 def _incomplete_beta(x: float, a: float, b: float) -> float:

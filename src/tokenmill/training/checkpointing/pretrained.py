@@ -11,6 +11,7 @@ An imported model can be the ``checkpoint`` input of any training, evaluation or
 import itertools
 import json
 import math
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal, Protocol
@@ -327,7 +328,7 @@ def run_export(config: ModelExportConfig, task: Task) -> None:
         task.adopt(storage.join(folder, name), f"model/{name}")
     task.log.info("model in %s, %s. %s", folder, done.dtype, done.note)
     if done.note:
-        title = f"{'Warnings' if done.loses_training else 'Dtype'} of {task.job.name}"
+        title = f"{'Warnings' if done.loses_training else 'Notes'} of {task.job.name}"
         task.report.note(title, done.note)
     if done.warnings:
         task.report.note(f"Warnings of {task.job.name} for Ollama", *done.warnings, kind="warning")
@@ -386,14 +387,27 @@ def export_model(
             names.append(name)
         done = ExportedModel(names=tuple(names), dtype=dtype)
     if config.dtype == "auto":
-        return replace(done, note=_FLOAT32_NOTE.format(option=option) if dtype == "float32" else "")
-    return _with_rounding(done, opened, folder, option)
+        done = replace(done, note=_FLOAT32_NOTE.format(option=option) if dtype == "float32" else "")
+    else:
+        done = _with_rounding(done, opened, folder, option)
+    return _with_processor_note(done, sizes)
 
 
 _FLOAT32_NOTE = (
     "The weights are in float32, since bfloat16 would round them, which can undo a fine-tuning at a low "
     "learning rate; so can loading them in 16 bits. For half the size: {option}dtype=bfloat16"
 )
+
+
+def _with_processor_note(done: ExportedModel, sizes: TransformerConfig) -> ExportedModel:
+    """Return the result with a note on the files that an encoder needs, if the model has one."""
+    if sizes.transformers is None or not re.search(r'"(vision|audio)_config": \{', sizes.transformers.config):
+        return done
+    note = (
+        "For images, video or audio, copy preprocessor_config.json, processor_config.json and "
+        "video_preprocessor_config.json from the published model, as far as it has them."
+    )
+    return replace(done, note=f"{done.note}\n{note}".strip())
 
 
 def _weight_reader(opened: Checkpoint, total: int, meter: ProgressMeter | None) -> Callable[[str], Tensor]:

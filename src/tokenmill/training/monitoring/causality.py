@@ -7,7 +7,7 @@ bit, and then the first probe ends the check.
 Rounding may depend on later tokens, as in an FFT or when they change the shapes of the experts' matmuls. In
 any dtype a discrete choice may amplify it, such as that of an expert or of a quantized value. But rounding
 lowers the loss as often as it raises it, while a model that has learned to read ahead gets worse without the
-true tokens. So probes go on as in a sequential sign test: each one that shows a leak adds to a score, and
+true tokens. So probes continue as in a sequential sign test: each one that shows a leak adds to a score, and
 each other one takes from it.
 """
 
@@ -33,7 +33,7 @@ _NUM_COUNTED = 8
 _MIN_RISE = 1e-5
 """Nats per token by which a loss must rise; float32 rounds some ten times finer."""
 _MIN_FALL = 0.1
-"""Nats per token by which a loss must fall; the smaller falls are what tells rounding from a leak."""
+"""Nats per token by which a loss must fall; the smaller falls distinguish rounding from a leak."""
 _PENALTY = 3
 _LEAK_SCORE = 24
 """With that penalty, the tosses of a fair coin reach this score in fewer than one of a million checks."""

@@ -69,7 +69,6 @@ class ParameterUpdate:
     def __init__(self, config: OptimizerConfig, like: Tensor) -> None:
         self._config = config
         self._class = find_optimizer(config.kind)
-        self._arguments = set(options_of(self._class))
         self.peak_rate = DEFAULT_PEAK_RATE
         # Equal weights are a special case to some classes, which then make other state.
         ramp = torch.linspace(1, 2, like.numel(), dtype=like.dtype, device=like.device).view(like.shape)

@@ -162,6 +162,8 @@ def _describe_chosen_rate(config: TrainerConfig, prefix: str) -> tuple[str, ...]
 
 def _describe_long_sequences(start: KnownModel, seq_len: int, prefix: str) -> tuple[str, ...]:
     """Return a warning if the sequences are longer than the checkpoint's context."""
+    if start.sizes.get("transformers"):  # a training cannot change the options of such a model
+        return positions_warning(start, seq_len)
     fix = f"; to extend its context as the recipe long-context does: --set {prefix}.model.rope_theta=auto"
     return tuple(text + fix for text in positions_warning(start, seq_len))
 

@@ -21,7 +21,7 @@ from tokenmill.parallel.tensor_parallel import ColumnLinear
 __all__: list[str] = []
 
 
-class CpuProducts:
+class CpuMatmuls:
     """Kernels for the linear layers in the blocks of a model, as far as they are in float32 on a CPU.
 
     Weights must not move while it is used. Without Numba it does nothing.
