@@ -226,6 +226,9 @@ def test_the_best_step_ranks_a_sweep_and_gc_removes_its_copy():
     assert min(state.step for state in states) < 4
     results = [state.extra["tuning"]["heldout"]["after"] for state in states]
     assert [row["value"] for row in rows] == pytest.approx(results)
+    for row in rows:  # as for an unmerged adapter or a reward model, which write no such checkpoint
+        Path(f"runs/a/latest/{row['job']}/checkpoint/index.json").unlink()
+    assert summarise_sweep("runs/a", dict.fromkeys(folders, "complete"))["rows"] == rows
     assert list(Path("runs/a/jobs").glob("*/progress/best-*/*"))
     assert "not removed" not in invoke("gc", "runs/a")
     assert not list(Path("runs/a/jobs").glob("*/progress/best-*/*"))

@@ -275,6 +275,8 @@ def _conclude(
         evidence = saver.assessor.conclude(last_step, saver.progress.metrics)
     if session.task.rank == 0 and method.subject.config.heldout_examples:
         report_verdict(session.task, evidence)
+        if method.subject.config.keep_best:  # a sweep reads it, also after the weights are released
+            session.task.counters.add("result_step", evidence.result_step)
     source = method.updaters[0].model.source.state
     return evidence.result_step, describe_tuning(method.subject, evidence, source)
 

@@ -29,7 +29,7 @@ from tokenmill.executors.record.originals import find_run_with_tokenizer
 from tokenmill.executors.run_state import folders_of, refuse_swept
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import check_endpoint
-from tokenmill.inference.unfinished_runs import refuse_unfinished_training
+from tokenmill.inference.unfinished_runs import is_training, may_be_running, refuse_unfinished_training
 from tokenmill.models.by_name import fetch_model
 from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
@@ -337,8 +337,15 @@ def _find_model(run: str) -> str:
     last = result.rpartition(":")[2].partition(".")[0]
     folders = folders_of(storage.absolute(run))
     later = list(folders.values())[list(folders).index(last) + 1 :]
-    if all(folder.manifest() is not None for folder in later):
+    trainings = [folder for folder in later if folder.manifest() is None and is_training(folder)]
+    if not trainings:
         return result
+    if any(may_be_running(storage.absolute(run), folder) for folder in trainings):
+        raise InputError(
+            "the run is still training, and may remove a checkpoint before it is scored",
+            where=run,
+            fix=f"wait for it, or stop it; or score the earlier model: {result}",
+        )
     # These need torch, which a login node may lack.
     from tokenmill.inference.loading import folder_of
     from tokenmill.inference.newest_checkpoint import find_newest_checkpoint

@@ -39,8 +39,8 @@ _EXPORTED = r".+\.(safetensors|gguf|json|jinja|model)|README\.md|Modelfile"
 """Pattern of the files of an export; a user may have put others into the folder meanwhile."""
 _FORMATS = ("folder", "adapter", "gguf", "ollama")
 _PUBLISHED_PROMPT = (
-    "warning: The Modelfile has the training's system prompt, so anyone who can read the repository can read "
-    "it. To upload the model without it: --format gguf"
+    "warning: The Modelfile has the training's system prompt or texts among its template options, so anyone "
+    "who can read the repository can read them. To upload the model without them: --format gguf"
 )
 _Writer = Callable[[str, str], "ExportedModel"]
 """Exports into a folder, given that and the name for a GGUF file."""
@@ -288,7 +288,9 @@ def _convert(
         own = tokenizer_of(source, model, tokenizer)
         opened = checkpoint.open_folder(source)
         tuning = read_tuning(opened.state.extra)
-        if options.format == "ollama" and options.gguf_card and tuning.get("system_prompt"):
+        texts = [tuning.get("system_prompt"), *(tuning.get("chat_template_kwargs") or {}).values()]
+        has_text = any(each and not isinstance(each, bool | int | float) for each in texts)
+        if options.format == "ollama" and options.gguf_card and has_text:
             typer.echo(_PUBLISHED_PROMPT, err=True)  # before the upload, which can still be stopped
         done = export_model(options, opened, own, folder, gguf_name=gguf_name, meter=meter)
         if done.dtype not in PACKED + K_QUANTS:

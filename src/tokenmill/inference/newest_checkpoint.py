@@ -16,7 +16,7 @@ from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.ledger import JobFolder, input_files
 from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.run_state import folders_of
-from tokenmill.inference.unfinished_runs import may_be_running, refuse_unfinished_training
+from tokenmill.inference.unfinished_runs import is_training, may_be_running, refuse_unfinished_training
 
 __all__: list[str] = []
 
@@ -42,7 +42,7 @@ def find_newest_checkpoint(run: str, place: str, job: str, last: str) -> str:
     folders = folders_of(run, job)
     names = list(folders)
     later = names[names.index(last) + 1 :] if last else names
-    trainings = [name for name in later if folders[name].manifest() is None and _is_training(folders[name])]
+    trainings = [name for name in later if folders[name].manifest() is None and is_training(folders[name])]
     for name in reversed(trainings):
         if url := _find_model(folders[name]):
             return url
@@ -57,13 +57,6 @@ def find_newest_checkpoint(run: str, place: str, job: str, last: str) -> str:
             fix=f"tokenmill {command} {shlex.quote(run)}",
         )
     return ""
-
-
-def _is_training(folder: JobFolder) -> bool:
-    """Return whether a job trains; an evaluation on several ranks is a gang too."""
-    if folder.job.layout != "gang" or not folder.job.entry.startswith("tokenmill."):
-        return bool(list_steps(folder.at("progress")))
-    return folder.job.entry.startswith(("tokenmill.alignment.", "tokenmill.training."))
 
 
 def _is_untrained(folder: JobFolder) -> bool:

@@ -75,6 +75,13 @@ def _read_saving_time(folder: JobFolder, checkpoint_url: str) -> float:
     return max((float(each["started"]) for each in attempts), default=0.0)
 
 
+def is_training(folder: JobFolder) -> bool:
+    """Return whether a job trains; an evaluation on several ranks is a gang too."""
+    if folder.job.layout != "gang" or not folder.job.entry.startswith("tokenmill."):
+        return bool(list_steps(folder.at("progress")))
+    return folder.job.entry.startswith(("tokenmill.alignment.", "tokenmill.training."))
+
+
 def may_be_running(run: str, folder: JobFolder) -> bool:
     """Return whether a job may go on without ``resume``: under a driver, or detached in a queue."""
     if driver_of(run):

@@ -174,7 +174,7 @@ def _read_copy(name: str, job: SweptJob, state: str, folder: JobFolder) -> _Copy
     if results := sorted(key for key in urls if key.endswith(".json")):
         numbers |= _read_scores(urls[results[-1]])
     records = read_logged_steps(folder)
-    result_step = _read_result_step(folder, manifest)
+    result_step = numbers.get("result_step")  # of a training that keeps its best step
     for record in records:
         if result_step is None or record["step"] <= result_step:
             numbers |= {key: value for key, value in record.items() if _is_finite(value)}
@@ -182,17 +182,6 @@ def _read_copy(name: str, job: SweptJob, state: str, folder: JobFolder) -> _Copy
     if records and _ends_without_numbers(records[-1]):
         return _Copy(name=name, job=job, state="diverged")
     return _Copy(name=name, job=job, state=state, numbers=numbers)
-
-
-def _read_result_step(folder: JobFolder, manifest: Mapping[str, Any]) -> int | None:
-    """Return the step whose weights are the result of a job with ``keep_best``; None if it is not known."""
-    if not folder.job.config.get("keep_best"):
-        return None
-    for output in manifest["outputs"]:
-        url = folder.at(output["path"])
-        if output["name"] in ("checkpoint/index.json", "adapter/index.json") and storage.exists(url):
-            return int(storage.read_json(url)["step"])
-    return None
 
 
 def _ends_without_numbers(last: Mapping[str, Any]) -> bool:

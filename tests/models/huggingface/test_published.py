@@ -217,7 +217,3 @@ def test_the_converted_loss_has_the_gradient_of_transformers_for_one_block_and_o
     experts.loss_scale.value = 1 / IDS.shape[1]
     (0 * ours(IDS[:1]).sum()).backward()
     assert (experts.router.weight.grad - wanted).abs().max() < MODEL_ROUNDING * wanted.abs().max()
-
-
-def test_a_window_of_null_is_none_and_not_the_default():
-    assert read_sizes("gemma3", sliding_window=None).sliding_window == 0

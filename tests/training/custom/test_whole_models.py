@@ -189,7 +189,6 @@ def test_sound_models_pass_the_trial(name):
         ("Plain", {"fault": "dropout"}, "draws random numbers"),
         ("Plain", {"fault": "seldom random"}, "draws random numbers"),
         ("Plain", {"fault": "seldom random in Python"}, "draws random numbers"),
-        ("Plain", {"fault": "plain tensor"}, r"neither a parameter nor a buffer(.|\n)*mask"),
         ("Plain", {"fault": "random constant"}, r"random buffer(.|\n)*noise"),
         ("Plain", {"fault": "batch"}, "reads later tokens|other sequences"),
         ("Plain", {"fault": "counts"}, r"changes its own tensors(.|\n)*calls"),
@@ -224,6 +223,11 @@ def test_frozen_copies_and_buffers_start_as_their_originals():
     tensors = ours.state_dict()
     assert torch.equal(tensors["other.start"], tensors["other.shift"])
     assert torch.equal(tensors["other.teacher.weight"], tensors["other.student.weight"])
+
+
+def test_a_tensor_that_would_stay_on_the_cpu_is_named():
+    [warning] = try_whole_model(sizes_of("tricky_models.Plain", fault="plain tensor"), 12)
+    assert "register_buffer('mask', …, persistent=False)" in warning
 
 
 def test_a_buffer_that_bfloat16_rounds_is_named():

@@ -31,7 +31,9 @@ from tokenmill.executors.job import Piece
 __all__: list[str] = []
 
 _YAML = (".yaml", ".yml")
-_ROW_SUFFIXES = re.compile(r"(\.train)?\.((jsonl?|csv|tsv)(\.(gz|zst|bz2|xz))?|parquet|arrow|xlsx)")
+_ROW_SUFFIXES = re.compile(
+    r"(\.(train|test|validation|dev|\d+))?\.((jsonl?|csv|tsv)(\.(gz|zst|bz2|xz))?|parquet|arrow|xlsx)"
+)
 """All that may follow the task's name, so that a backup such as sums.old.csv is not taken."""
 _log = logging.getLogger("tokenmill.driver")
 
@@ -151,17 +153,18 @@ def list_pieces(paths: Sequence[str]) -> list[Piece]:
 def _find_rows(task: str, definition_url: str, given: Sequence[str], *, is_only: bool) -> list[str]:
     paths = [path for path in given if path not in BENCHMARKS]
     folder = definition_url.rpartition("/")[0]
-    beside = [
-        storage.join(folder, name)
-        for name in sorted(storage.list_names(folder))
-        if name.startswith(f"{task}.") and _ROW_SUFFIXES.fullmatch(name.removeprefix(task))
-    ]
+    names = [name for name in sorted(storage.list_names(folder)) if name.startswith(f"{task}.")]
+    skipped = [name for name in names if not _ROW_SUFFIXES.fullmatch(name.removeprefix(task))]
+    beside = [storage.join(folder, name) for name in names if name not in skipped]
     shots = [path for path in paths if _holds_shots(path, task)]
     others = [path for path in paths if path not in shots]
     rows = [path for path in others if _file_name(path).startswith((f"{task}.", f"{task}-"))]
     if not rows and is_only:
         rows = others
-    rows = rows or [path for path in beside if not _holds_shots(path, task)]
+    if not rows:
+        rows = [path for path in beside if not _holds_shots(path, task)]
+        for name in (name for name in skipped if not name.endswith(_YAML)):
+            _log.warning("%s is not read for the task %s; to score it, name it among the tasks", name, task)
     if not rows:
         raise ConfigError(
             f"the task {task} has no rows",

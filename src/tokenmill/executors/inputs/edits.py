@@ -117,7 +117,7 @@ def follow_edits(
         if readers:
             first.setdefault(key, _UNKNOWN)
             replaced[key] = before or _UNKNOWN
-            report(_describe_edit(name, paths, run_dir))
+            report(_describe_edit(name, paths, run_dir, is_large_again=digest == first[key] == _LARGE))
         else:
             first[key] = digest
         recipe = _with_content(recipe, key, digest, first)
@@ -155,7 +155,9 @@ def _with_content(recipe: Recipe, key: str, digest: str, first: Mapping[str, str
     return replace(recipe, edits=edits)
 
 
-def _describe_edit(name: str, paths: Sequence[str], run_dir: str) -> str:
+def _describe_edit(name: str, paths: Sequence[str], run_dir: str, *, is_large_again: bool) -> str:
+    if is_large_again:  # large contents all count as the same
+        return f"warning: inputs.{name} is large again, so the run returns to its first results"
     return (
         f"inputs.{name} has changed ({', '.join(paths):.200}): the jobs that depend on it work on the "
         "present files, and the earlier results stay. To return to those: "

@@ -26,6 +26,10 @@ def describe_kept_answers(url: str, tuning: Mapping[str, Any]) -> str:
         tuning: what the checkpoint records of its fine-tuning.
     """
     examples = [each for each in tuning.get("examples") or () if all(key in each for key in _KEYS)]
+    if not examples and tuning.get("examples"):
+        return (
+            "The file's answers were not checked: the training has recorded no prompts with greedy answers."
+        )
     if not examples:
         return ""
     try:

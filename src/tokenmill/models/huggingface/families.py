@@ -44,7 +44,7 @@ __all__ = ["read_config", "tensor_table", "without_training", "write_config"]
 
 THROUGH_TRANSFORMERS = "let transformers run the model: add #implementation=transformers to its path or name"
 _MAMBA_NEUTRAL = {"hidden_act": "silu", "use_bias": False, "use_conv_bias": True}
-_NULL_IS_OFF = ("attn_logit_softcapping", "final_logit_softcapping", "sliding_window")
+_NULL_IS_OFF = ("attn_logit_softcapping", "final_logit_softcapping")
 """Keys for which null means off, while a missing key means the family's default."""
 _MAMBA_SEQ_LEN = 2048
 """Training sequence length of the published Mamba-2 models, which their configs omit."""

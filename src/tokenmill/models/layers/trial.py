@@ -25,7 +25,7 @@ from tokenmill.models.layers.block_trial import (
 from tokenmill.models.layers.custom import build_plain
 from tokenmill.models.layers.measure import build_on_meta, list_blocks
 from tokenmill.models.layers.protocol import Layer
-from tokenmill.models.layers.trial_checks import check_registered, list_narrow_models
+from tokenmill.models.layers.trial_checks import list_narrow_models, list_unregistered
 from tokenmill.models.parameter_shapes import OUTSIDE_WIDTH
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout
@@ -148,7 +148,13 @@ def _check_own_parameters(kind: Layer, modules: Mapping[int, nn.Module], rebuilt
 def _check_names(kind: Layer, module: nn.Module) -> None:
     """Refuse a tensor that the module has not registered, or has registered twice."""
     where = source_of(type(module)) if type(module).__module__[:6] != "torch." else source_of(kind.build)
-    check_registered(module, kind.title, where)
+    if names := list_unregistered(module):
+        raise ConfigError(
+            f"{kind.title} has a tensor that is neither a parameter nor a buffer",
+            where=where,
+            got=names[0],
+            fix=f"self.register_buffer({names[0]!r}, …), which moves it to the device with the model",
+        )
     if shared := dict(module.named_parameters(remove_duplicate=False)).keys() - _shapes(module).keys():
         raise ConfigError(
             f"{kind.title} has a parameter under two names",

@@ -38,16 +38,10 @@ def _read_random_states() -> tuple[object, ...]:
     return torch.get_rng_state().tolist(), random.getstate(), of_numpy[1].tobytes(), of_numpy[2:]
 
 
-def check_registered(module: nn.Module, title: str, where: str) -> None:
-    """Raise ConfigError for a tensor that a module keeps in a plain attribute."""
-    for part in module.modules():
-        for name in [name for name, value in vars(part).items() if isinstance(value, Tensor)]:
-            raise ConfigError(
-                f"{title} has a tensor that is neither a parameter nor a buffer",
-                where=where,
-                got=name,
-                fix=f"self.register_buffer({name!r}, …), which moves it to the device with the model",
-            )
+def list_unregistered(module: nn.Module) -> list[str]:
+    """Return the names of the tensors that a module or its parts keep in plain attributes."""
+    attributes = (each for part in module.modules() for each in vars(part).items())
+    return list(dict.fromkeys(name for name, value in attributes if isinstance(value, Tensor)))
 
 
 def list_narrow_models(config: TransformerConfig) -> Iterator[TransformerConfig]:

@@ -17,7 +17,6 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 from tokenmill.custom import blaming
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers.named import module_options
-from tokenmill.models.layers.trial_checks import check_registered
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.kinds import OwnModule
 from tokenmill.models.whole.tensors import list_places
@@ -96,7 +95,6 @@ def _check_tensors(kind: OwnModule, module: nn.Module) -> None:
     def refuse(what: str, name: str, fix: str) -> ConfigError:
         return ConfigError(f"{kind.title} {what}", where=kind.source, got=name, fix=fix)
 
-    check_registered(module, kind.title, kind.source)
     for name, value in module.named_parameters(remove_duplicate=False):
         if name in ("embed.weight", "head.weight") and not value.requires_grad:
             rule = f"optimizer.rules: [{{names: '^{name}', frozen: true}}]"

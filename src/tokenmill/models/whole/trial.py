@@ -18,7 +18,11 @@ from torch.utils.checkpoint import checkpoint
 
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.kernels.attention import attention
-from tokenmill.models.layers.trial_checks import list_narrow_models, refusing_random_numbers
+from tokenmill.models.layers.trial_checks import (
+    list_narrow_models,
+    list_unregistered,
+    refusing_random_numbers,
+)
 from tokenmill.models.parameters import fill_buffers
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
@@ -328,7 +332,7 @@ def _try_cached(config: TransformerConfig, length: int) -> tuple[str, ...]:
     if "state" in arguments and "attend" not in arguments:
         trial.check_state()
     trial.module.train()
-    warnings = _check_recomputation(config)
+    warnings = (*_check_recomputation(config), *_warn_of_unregistered(trial))
     return (*warnings, *_warn_of_unused(trial), *_warn_of_rounded_buffers(trial), *_warn_of_bfloat16(config))
 
 
@@ -394,6 +398,15 @@ def _warn_of_unused(trial: ModelTrial) -> Iterator[str]:
     ]
     if names:
         yield f"{len(names)} parameters got no gradient in a trial, such as {', '.join(names[:3])}"
+
+
+def _warn_of_unregistered(trial: ModelTrial) -> Iterator[str]:
+    """This is no error, since a scalar works on any device, and every tensor does on a CPU."""
+    for name in list_unregistered(trial.module):
+        yield (
+            f"the tensor {name} is neither a parameter nor a buffer, so it does not move to a GPU with the "
+            f"model; write self.register_buffer({name!r}, …, persistent=False)"
+        )
 
 
 def _warn_of_rounded_buffers(trial: ModelTrial) -> Iterator[str]:
