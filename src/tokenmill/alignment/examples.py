@@ -60,6 +60,24 @@ class Answer:
 
 
 @dataclass(frozen=True)
+class JoinedAnswer(Answer):
+    """An answer of several sequences, one after the other, as of an agent that has edited its history."""
+
+    starts: Sequence[int] = ()
+    """Places in ``ids`` at which a sequence begins that follows neither the prompt nor the earlier ids."""
+
+    def split(self, prompt: Sequence[int]) -> list["Example"]:
+        """Return an example for each sequence."""
+        found = []
+        if first := self.starts[0]:
+            found.append(Example(prompt, [Answer(self.ids[:first], self.mask[:first])]))
+        for start, end in itertools.pairwise([*self.starts, len(self.ids)]):
+            cut = self.mask.index(1, start, end)
+            found.append(Example(self.ids[start:cut], [Answer(self.ids[cut:end], self.mask[cut:end])]))
+        return found
+
+
+@dataclass(frozen=True)
 class Example:
     """A prompt and its answers."""
 
@@ -74,7 +92,8 @@ class Example:
     def parse(cls, line: bytes) -> "Example":
         """The example of a line."""
         found = orjson.loads(line)
-        return cls(found["prompt"], [Answer(**each) for each in found["answers"]], found["columns"])
+        answers = [JoinedAnswer(**each) if "starts" in each else Answer(**each) for each in found["answers"]]
+        return cls(found["prompt"], answers, found["columns"])
 
     @property
     def num_tokens(self) -> int:

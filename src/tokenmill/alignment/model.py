@@ -22,6 +22,7 @@ from tokenmill import storage
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.first_step import shorten
+from tokenmill.alignment.joined_answers import SplitAnswers, has_joined
 from tokenmill.alignment.lora import FrozenLinear
 from tokenmill.alignment.microbatches import (
     Microbatch,
@@ -173,6 +174,9 @@ class ExampleModel(ParallelModel):
         self, examples: Sequence[Example], loss: Callable[[int, Tensor], Terms]
     ) -> dict[str, float]:
         """As ``run``, for a loss of single answers, numbered through; they need not share a microbatch."""
+        if has_joined(examples):
+            split = SplitAnswers(examples)
+            return self.learn_each(split.examples, split.build_loss(loss, self.outputs))
         parts = split_large(examples, self._packing, self._capacity)
         firsts = [0, *itertools.accumulate(len(part.answers) for part in parts)]
 
@@ -184,6 +188,9 @@ class ExampleModel(ParallelModel):
 
     def outputs(self, examples: Sequence[Example]) -> list[Tensor]:
         """For each answer the outputs at its scored tokens: float64 on the CPU, on all ranks."""
+        if has_joined(examples):
+            split = SplitAnswers(examples)
+            return split.join(self.outputs(split.examples))
         found = {}
 
         def keep(number: int, outputs: Sequence[Tensor]) -> Tensor:

@@ -83,7 +83,8 @@ class VllmServer:
     def __init__(self, config: VllmConfig, task: Task, seq_len: int) -> None:
         self._config = config
         self._task = task
-        self._seq_len = seq_len
+        self.seq_len = seq_len
+        self.num_connections = config.num_connections
         self._num_gpus = max(1, task.job.resources.gpus)
         self._server: Server | None = None
         self._loaded_url = ""
@@ -113,23 +114,39 @@ class VllmServer:
         """
         num_restarts = 0
         while True:
-            if self._server is None:
-                self._start(source)
+            self.start(source)
             try:
-                if self._loaded_url != source.url:
-                    self._reload(source)
-                with ThreadPoolExecutor(self._config.num_connections) as pool:
-                    return list(pool.map(self._complete, requests))
+                self.load(source)
+                with ThreadPoolExecutor(self.num_connections) as pool:
+                    return list(pool.map(self.complete, requests))
             except EndpointError as error:
-                self._stop()
-                if num_restarts == self._config.max_restarts:
-                    raise
+                self.discard(error, num_restarts)
                 num_restarts += 1
-                self._task.counters.add("server_restarts")
-                self._task.log.warning("vLLM is replaced after %s: %s", error.where, error.got)
             finally:
-                if self._server is not None:
-                    self._server.log_output()
+                self.log_output()
+
+    def start(self, source: Checkpoint) -> None:
+        """Start the server with the weights of a checkpoint, unless it runs; raises as ``sample`` does."""
+        if self._server is None:
+            self._start(source)
+
+    def load(self, source: Checkpoint) -> None:
+        """Give the running server these weights, unless it has them; raises EndpointError if it is lost."""
+        if self._loaded_url != source.url:
+            self._reload(source)
+
+    def discard(self, error: EndpointError, num_restarts: int) -> None:
+        """Stop a server that is lost; raises the error if ``num_restarts`` in a row is the limit."""
+        self._stop()
+        if num_restarts == self._config.max_restarts:
+            raise error
+        self._task.counters.add("server_restarts")
+        self._task.log.warning("vLLM is replaced after %s: %s", error.where, error.got)
+
+    def log_output(self) -> None:
+        """Copy the server's new output to the task's log."""
+        if self._server is not None:
+            self._server.log_output()
 
     def _start(self, source: Checkpoint) -> None:
         config = self._config
@@ -178,7 +195,7 @@ class VllmServer:
             f"--uds={self._socket_path}",
             f"--served-model-name={_MODEL_NAME}",
             f"--dtype={dtype}",
-            f"--max-model-len={self._seq_len}",
+            f"--max-model-len={self.seq_len}",
             f"--tensor-parallel-size={self._num_gpus}",
             "--logprobs-mode=processed_logprobs",  # by default they are those of temperature 1
             "--generation-config=vllm",
@@ -199,11 +216,11 @@ class VllmServer:
     def _exported(self, source: Checkpoint) -> Iterator[None]:
         """Hold a checkpoint as a Hugging Face folder while the block loads it into the server."""
         sizes = TransformerConfig(**source.state.model)
-        check_model(sizes, seq_len=self._seq_len, num_gpus=self._num_gpus, job=self._task.job.name)
+        check_model(sizes, seq_len=self.seq_len, num_gpus=self._num_gpus, job=self._task.job.name)
         # Each matrix of a layer's experts is stored as one tensor, and is asked for once for every expert.
         read = functools.lru_cache(maxsize=4)(lambda name: source.read(f"model.{name}"))
         dtype = getattr(torch, source.state.extra["config"]["dtype"])
-        seq_len = max(self._seq_len, source.state.context_len or 0)
+        seq_len = max(self.seq_len, source.state.context_len or 0)
         for name, data in hf_files(sizes, read, seq_len=seq_len, dtype=dtype, file_bytes=_FILE_BYTES):
             storage.write_atomic(str(self._weights / name), data, durable=False)
             source.close()  # or the mapped pages would count as the task's memory
@@ -212,7 +229,8 @@ class VllmServer:
         for path in self._weights.glob("*.safetensors"):  # a task that is killed could not remove them
             path.unlink()
 
-    def _complete(self, request: TokenRequest) -> list[SampledTokens]:
+    def complete(self, request: TokenRequest) -> list[SampledTokens]:
+        """Return the continuations of one request, in any thread; raises EndpointError or InputError."""
         body = {
             "model": _MODEL_NAME,
             "prompt": list(request.ids),

@@ -1,5 +1,8 @@
 """Episodes keep their sampled ids, mask what tools return, survive bad tools, and resume."""
 
+import asyncio
+import contextlib
+import itertools
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -17,8 +20,9 @@ from tokenmill.alignment.examples import Answer
 from tokenmill.alignment.reinforcement import rollouts
 from tokenmill.alignment.reinforcement.calculator import calculate
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig, schema_of
-from tokenmill.alignment.reinforcement.episodes import Episodes
+from tokenmill.alignment.reinforcement.episodes import Episodes, episodes_of
 from tokenmill.alignment.reinforcement.rewards import FunctionReward, samples_of
+from tokenmill.alignment.reinforcement.tool_episodes import ToolEpisode
 from tokenmill.errors import ConfigError, InputError, TrainingError
 from tokenmill.executors.job import TaskStopped
 from tokenmill.parallel.collectives import alone
@@ -111,7 +115,8 @@ def test_a_tool_that_hangs_leaves_no_reward(tokenizer, monkeypatch):
             pass
 
     monkeypatch.setattr(Ladder, "up", up)
-    monkeypatch.setattr("tokenmill.alignment.reinforcement.episodes._State._own", lambda _, __, call: call())
+    monkeypatch.setattr(ToolEpisode, "_own", lambda _, __, call: call())
+    monkeypatch.setattr("tokenmill.alignment.reinforcement.episodes.check_failures", lambda *_: None)
     [sample] = samples_of([scripted(tokenizer, CALL, timeout_seconds=0.05)], tokenizer)
     assert (sample.problems, math.isnan(sample.episode.score)) == (["tool_timeout"], True)
     for thread in threads:
@@ -146,6 +151,95 @@ def test_a_faulty_environment_is_refused(tokenizer, monkeypatch, name, function,
     monkeypatch.setattr(Ladder, name, function)
     with pytest.raises(error, match=words):
         scripted(tokenizer, "yes")
+
+
+def test_an_episode_has_one_thread_and_the_process_one_loop(tokenizer, monkeypatch):
+    threads, loops = {}, []
+
+    def note(self, **_):
+        threads.setdefault(self, []).append(threading.current_thread())
+
+    async def up(self):
+        """Climb."""
+        loops.append(asyncio.get_running_loop())
+
+    for name in ("__init__", "reset", "get_reward", "close"):
+        monkeypatch.setattr(Ladder, name, note, raising=False)
+    monkeypatch.setattr(Ladder, "up", up)
+    scripted(tokenizer, CALL, CALL, "yes", num_samples=2)
+    assert [(len(own), len(set(own))) for own in threads.values()] == [(4, 1)] * 2
+    assert (len(loops), len(set(loops)), loops[0].is_running()) == (4, 1, True)
+    assert [each["function"]["name"] for each in EnvironmentConfig(**LADDER).schemas()] == ["up"]
+
+
+@pytest.mark.parametrize("num_threads", [1, 2])
+@pytest.mark.parametrize("fault", ["none", "reset", "get_reward", "number", "sampler"])
+def test_every_environment_is_closed(tokenizer, monkeypatch, fault, num_threads):
+    opened, closed = [], []
+    monkeypatch.setattr(Ladder, "__init__", lambda self: opened.append(self))
+    monkeypatch.setattr(Ladder, "close", lambda self: closed.append(self), raising=False)
+    if fault in ("reset", "get_reward"):
+        monkeypatch.setattr(Ladder, fault, lambda self, **_: 1 / 0)
+    if fault == "number":
+        monkeypatch.setattr(Ladder, "get_reward", lambda self: "1")
+    texts = [None] if fault == "sampler" else ["yes"] * 3
+    with contextlib.nullcontext() if fault == "none" else pytest.raises((TrainingError, TypeError)):
+        scripted(tokenizer, *texts, num_samples=3, num_threads=num_threads)
+    assert set(closed) == set(opened) != set()
+    assert len(closed) == len(opened)
+
+
+def test_a_slow_tool_holds_up_only_its_own_episode(tokenizer, monkeypatch):
+    other_has_ended, first = threading.Event(), threading.Lock()
+
+    def up(self):
+        """Climb; the first call returns only after another episode's end."""
+        return first.acquire(blocking=False) and other_has_ended.wait()
+
+    monkeypatch.setattr(Ladder, "up", up)
+    monkeypatch.setattr(Ladder, "close", lambda self: other_has_ended.set(), raising=False)
+
+    def generate(turns):
+        texts = [CALL if turn.name.endswith("/0") else "yes" for turn in turns]
+        return [[Answer([*tokenizer.encode(text), tokenizer.end_id])] for text in texts]
+
+    episodes = Episodes(
+        EnvironmentConfig(**LADDER, num_threads=2), tokenizer, alone(torch.device("cpu")), 900
+    )
+    [example] = episodes.run({"a": {"prompt": "go"}}, 2, 0, generate)
+    assert sorted(each.messages[1]["content"] for each in episodes_of(example)) == ["False", "True"]
+
+
+def test_failed_episodes_are_left_out_within_a_tolerance(small, tmp_path, monkeypatch):
+    numbers = itertools.count()
+
+    def reset(self, **_):
+        self.height = 1 / (next(numbers) % 8)
+
+    monkeypatch.setattr(Ladder, "reset", reset)
+    monkeypatch.setattr(alignment_jobs, "vowels", lambda environments, **_: [e.height for e in environments])
+    config = METHODS["environment"][2] | {"batch_size": 8, "num_steps": 1, "heldout_examples": 2}
+    config |= {"dynamic_sampling": False, "rewards": [VOWELS], "mask_truncated_completions": False}
+    [record, *_] = [
+        each
+        for each in metrics_of(run_job("on_policy", config, tmp_path / "a", **small["caller"]))
+        if each["step"] == 1
+    ]
+    assert (record["episode_error"], record["unscored_prompts"]) == (1, 1)
+    config["environment"] = LADDER | {"max_failed_share": 0}
+    with pytest.raises(TrainingError, match=r"(?s)ZeroDivisionError in reset.*test_environments.py"):
+        run_job("on_policy", config, tmp_path / "b", **small["caller"])
+
+
+def test_a_training_whose_calls_all_fail_ends_with_the_cause(small, tmp_path, monkeypatch):
+    def up(self):
+        """Climb."""
+        raise ConnectionError("no route to the ladder")
+
+    monkeypatch.setattr(Ladder, "up", up)
+    config = METHODS["environment"][2] | {"batch_size": 16, "num_steps": 1, "heldout_examples": 0}
+    with pytest.raises(TrainingError, match=r"(?s)calls of tools have failed.*no route to the ladder"):
+        run_job("on_policy", config, tmp_path, **small["caller"])
 
 
 def test_a_template_without_tools_is_refused(tokenizer):

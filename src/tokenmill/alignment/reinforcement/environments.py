@@ -4,28 +4,30 @@ class Shop:                                  one object for each episode
     def reset(self, **row): ...              optional; a text that it returns is added to the question
     def buy(self, item: str) -> str: ...     every other public method is a tool
     def get_reward(self) -> float: ...       optional; added to the other rewards
+    def close(self): ...                     optional; called however the episode ends
+
+def play(row, endpoint) -> float: ...        or an agent, which has a loop of its own
 """
 
-import asyncio
 import contextlib
-import ctypes
 import inspect
 import re
-import threading
 import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
 
+from tokenmill.alignment.reinforcement.calls import Caller, CallTimeoutError
 from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError
-from tokenmill.values import check_range
+from tokenmill.native import optional
+from tokenmill.values import added, check_range
 
 __all__ = ["CallTimeoutError", "EnvironmentConfig", "call_within", "max_added_tokens", "schema_of"]
 
-_NO_TOOLS = ("reset", "get_reward")
+_NO_TOOLS = ("reset", "get_reward", "close")
+_TOOL_OPTIONS = ("factory", "tools", "max_tool_calling_iterations", "num_threads")
 _TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
 _SECTION = re.compile(r"^(Args|Returns|Raises):", re.MULTILINE)
 _ARGUMENT = re.compile(r"^\s*(\w+)(?: \([^)]*\))?:", re.MULTILINE)
@@ -33,31 +35,82 @@ _ARGUMENT = re.compile(r"^\s*(\w+)(?: \([^)]*\))?:", re.MULTILINE)
 
 @dataclass(frozen=True, kw_only=True)
 class EnvironmentConfig:
-    """Tools that a model calls over several turns."""
+    """Tools that a model calls over several turns, or an agent that calls the model."""
 
     factory: str = ""
     """Dotted name of a class, of which each episode gets an object. Its public methods are tools, but for
-    ``reset(**row)`` and ``get_reward()``."""
+    ``reset(**row)``, ``get_reward()`` and ``close()``."""
     tools: tuple[str, ...] = ()
     """Dotted names of functions that are tools."""
     max_tool_calling_iterations: int = 8
     """Most turns with calls; an answer that calls again is cut off."""
     timeout_seconds: float = 60.0
-    """Longest time of a call; its episode then ends without a reward."""
+    """Longest time of a call, or of an agent between two requests; its episode then fails."""
     max_added_tokens: int = 2048
-    """Most tokens that the tools' schemas and the text of ``reset`` add to a prompt; memory is planned so."""
+    """Most tokens that the tools' schemas and the text of ``reset`` add to a prompt; memory is planned so.
+    An agent's conversation may exceed its row's prompt by these and ``max_new_tokens``."""
     num_threads: int = 1
-    """Episodes of a rank whose tools run at once. With 1 the module ``random`` is seeded for every call."""
+    """Episodes of a rank whose tools run at once. With 1 they advance in a fixed order, and the module
+    ``random`` is seeded for every call; with more, each advances by itself."""
+    agent: str = added("")
+    """Dotted name of a function ``play(row, endpoint)``, async or not, that sends chat completions to the
+    policy and returns a reward. It takes the place of ``factory`` and ``tools``."""
+    max_requests: int = added(100)
+    """Most requests of an agent in one episode."""
+    max_concurrent_episodes: int = added(256)
+    """Most episodes that a rank has open at once."""
+    max_failed_share: float = added(0.25)
+    """Share of a batch's episodes, rounded up, that may raise or hang and be left out; more end the job."""
 
     def __post_init__(self) -> None:
         check_range(self, "max_tool_calling_iterations", "max_added_tokens", above=0, finite=True)
         check_range(self, "num_threads", "timeout_seconds", above=0, finite=True)
-        if not self.schemas():
+        check_range(self, "max_requests", "max_concurrent_episodes", above=0, finite=True)
+        check_range(self, "max_failed_share", at_least=0, at_most=1)
+        for name in _TOOL_OPTIONS if self.agent else ("max_requests",):
+            if getattr(self, name) != getattr(EnvironmentConfig, name):
+                raise ConfigError(
+                    f"an option that has no effect {'with' if self.agent else 'without'} an agent",
+                    where=f"environment.{name}",
+                    fix="leave it out",
+                )
+        if self.agent:
+            self._check_agent()
+        elif not self.schemas():
             raise ConfigError(
                 "an environment without tools",
                 where="environment",
-                expected="{factory: MODULE.CLASS} with public methods, or {tools: [MODULE.FUNCTION]}",
+                expected="{factory: MODULE.CLASS} with public methods, {tools: [MODULE.FUNCTION]}, "
+                "or {agent: MODULE.FUNCTION}",
             )
+
+    def _check_agent(self) -> None:
+        signature = inspect.signature(self.agent_function)
+        try:
+            signature.bind("row", "endpoint")
+        except TypeError as error:
+            raise ConfigError(
+                "an agent does not take a row and an endpoint",
+                where="environment.agent",
+                expected=f"{self.agent}(row, endpoint)",
+                got=f"{self.agent}{signature}",
+            ) from error
+        for package in ("fastapi", "uvicorn"):
+            optional(package, "the training of an agent", "serve")
+
+    @property
+    def agent_function(self) -> Any:
+        """The function that ``agent`` names."""
+        return import_custom(self.agent, "function", "environment.agent")
+
+    @property
+    def is_lockstep(self) -> bool:
+        """True if episodes advance in a fixed order."""
+        return not self.agent and self.num_threads == 1
+
+    def find_tool_name(self, tool: str) -> str:
+        """Return the dotted name of a tool."""
+        return next((name for name in self.tools if name.endswith(f".{tool}")), f"{self.factory}.{tool}")
 
     @property
     def environment_class(self) -> Any:
@@ -67,7 +120,7 @@ class EnvironmentConfig:
     @property
     def has_reward(self) -> bool:
         """True if the environment gives a reward itself."""
-        return hasattr(self.environment_class, "get_reward")
+        return bool(self.agent) or hasattr(self.environment_class, "get_reward")
 
     def functions(self, environment: object) -> dict[str, Callable[..., Any]]:
         """Name -> tool, of an object of the class or of the class itself; raises ConfigError for a double."""
@@ -164,31 +217,7 @@ def _union_schema(hints: Sequence[Any]) -> dict[str, Any]:
     return {"anyOf": found, **nullable}
 
 
-class CallTimeoutError(Exception):
-    """Custom code did not return in time."""
-
-
 def call_within(seconds: float, function: Callable[[], Any]) -> Any:
-    """Result of a function, awaited if need be; raises what it raises, or CallTimeoutError.
-
-    It runs in a thread. After the timeout Python code there is interrupted; a blocking call is left behind.
-    """
-    future: Future[Any] = Future()
-
-    def run() -> None:
-        try:
-            value = function()
-            future.set_result(asyncio.run(value) if inspect.iscoroutine(value) else value)
-        except BaseException as error:  # also SystemExit, by which a tool would end the training
-            if not future.done():
-                future.set_exception(error if isinstance(error, Exception) else RuntimeError(repr(error)))
-
-    thread = threading.Thread(target=run, name="tool", daemon=True)
-    thread.start()
-    thread.join(seconds)
-    if future.done():
-        return future.result()
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(
-        ctypes.c_ulong(thread.ident or 0), ctypes.py_object(SystemExit)
-    )
-    raise CallTimeoutError
+    """Result of a function, awaited if need be; raises what it raises, or CallTimeoutError."""
+    with Caller(seconds) as caller:
+        return caller.call(function)

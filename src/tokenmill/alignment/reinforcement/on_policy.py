@@ -23,6 +23,7 @@ from tokenmill.alignment.loop import measure_work, train
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
+from tokenmill.alignment.reinforcement.episodes import list_episodes
 from tokenmill.alignment.reinforcement.experience import (
     Experience,
     advantages_of,
@@ -52,6 +53,10 @@ __all__ = ["run"]
 
 MAX_FLAT_STEPS = 20
 """First steps within which some rewards must differ."""
+MAX_FAILING_STEPS = 5
+"""First steps within which some tool call must succeed."""
+_MIN_FAILED_CALLS = 8
+"""Fewer may all be the mistakes of the policy."""
 _NUM_SHOWN = 8
 _MISMATCH_FACTOR = 5
 """Multiple of the first step's mismatch above which the sampler's weights are suspect."""
@@ -161,8 +166,9 @@ class OnPolicy:
         values = {"reward": finite_values(rewards.flatten().tolist())}
         if self._distills:
             batch = self._experience(examples, torch.zeros_like(rewards), is_stale=False, is_heldout=True)
-            kls = [float(each.kl.sum()) for each in batch]
-            found = (found if means else {"examples": len(batch)}) | {"kl": statistics.fmean(kls)}
+            kls = [float(each.kl.sum()) if len(each.kl) else math.nan for each in batch]
+            mean_kl = float(torch.tensor(kls, dtype=torch.float64).nanmean())
+            found = (found if means else {"examples": len(batch)}) | {"kl": mean_kl}
             values["kl"] = finite_values(kls)
         self.scores = Scores(
             values=values,
@@ -237,9 +243,11 @@ class OnPolicy:
         rewards, means, counts = [], [], Counter[str](unscored_prompts=0)
         for number in range(first, first + (config.max_sampling_rounds if config.dynamic_sampling else 1)):
             sampled, staleness = self._sample(step, number)
+            self._check_tools(sampled, step)
             own_pk, terms = self._reward(sampled)
             if self._distills:  # needs no rewards
                 own_pk = own_pk.nan_to_num()
+                own_pk[[not _has_samples(each) for each in sampled]] = math.nan
             is_known = own_pk.isfinite().all(dim=1)
             examples += [example for example, known in zip(sampled, is_known, strict=True) if known]
             rewards.append(own_pk[is_known])
@@ -261,6 +269,30 @@ class OnPolicy:
         metrics["missing_prompts"] = max(0, wanted - len(useful))
         kept = (useful or list(range(len(examples))))[:wanted]
         return [examples[place] for place in kept], rewards_pk[kept], metrics
+
+    def _check_tools(self, examples: Sequence[Example], step: int) -> None:
+        """Raise TrainingError if all calls of tools have raised in the first steps."""
+        environment = self._config.environment
+        if not environment or environment.agent or self.state.get("any_call_succeeded"):
+            return
+        episodes = list_episodes(examples)
+        problems = Counter(name for each in episodes for name in each.problems)
+        num_failed = problems["tool_error"] + problems["unknown_tool"] + problems["tool_timeout"]
+        if sum(each.num_calls for each in episodes) > num_failed:
+            self.state["any_call_succeeded"] = True
+            return
+        count = self.state["num_failed_calls"] = (
+            self.state.get("num_failed_calls", 0) + problems["tool_error"]
+        )
+        errors = [each.error for each in episodes if each.error]
+        if errors and count >= _MIN_FAILED_CALLS and step >= min(MAX_FAILING_STEPS, self.num_steps):
+            raise TrainingError(
+                f"all {count} calls of tools have failed",
+                where=f"steps 1 to {step}",
+                expected="some calls that return",
+                got=Counter(errors).most_common(1)[0][0],
+                fix="fix the tool and run the same command again; if the calls are wrong, begin with SFT",
+            )
 
     def _check_rewards(
         self, examples: Sequence[Example], rewards_pk: Tensor, counts: Counter[str], step: int
@@ -421,6 +453,11 @@ class OnPolicy:
                 metrics = critic.update(step, critic.model.learn_each(read, value_loss(config, own)))
                 found[-1] |= {f"value_{name}": value for name, value in metrics.items()}
         return _means(found)
+
+
+def _has_samples(example: Example) -> bool:
+    """Return False if an episode has failed before its first turn."""
+    return all(answer.num_scored for answer in example.answers)
 
 
 def _means(records: Sequence[Mapping[str, float]]) -> dict[str, float]:

@@ -404,6 +404,7 @@ class _Sampler:
                 self._policies[version] = self._load(source)
             wanted = replace(SampleRequest(**request), environment=self._environment)
             sampled = self._policies[version](wanted, part)  # vLLM reads the policy's files only now
+            wanted.check_episodes(sampled)  # here, since a trainer that resumes would read them again
         except (TokenmillError, OSError) as error:
             if part in folder.missing(step):
                 raise

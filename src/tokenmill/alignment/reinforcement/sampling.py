@@ -1,7 +1,6 @@
 """Answers sampled from a policy, as token ids with their log-probabilities: no text is tokenized again."""
 
-import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
@@ -10,14 +9,16 @@ import torch
 from tokenmill.alignment.configs import SamplingOptions
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.model import ExampleModel
-from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
-from tokenmill.alignment.reinforcement.episodes import Episodes, Turn
+from tokenmill.alignment.reinforcement.environments import EnvironmentConfig, max_added_tokens
+from tokenmill.alignment.reinforcement.episode_pool import Sampler, Turn
+from tokenmill.alignment.reinforcement.episodes import Episodes, check_failures, list_episodes
 from tokenmill.alignment.weights import merged_weights
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.generation.batching import TextRequest
+from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
 from tokenmill.inference.generation.offline import sample_requests
+from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.kernels.checking.fast_paths import turned_off
 from tokenmill.models.dtypes import dtype_name
@@ -29,6 +30,9 @@ from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.parallel_config import ParallelConfig
 
 __all__ = ["SampleRequest", "check_sampling", "sample", "with_answers"]
+
+_STEPS_PER_POLL = 4
+"""Forward passes between two checks for new turns, each of which is a collective of the model's ranks."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,6 +74,20 @@ class SampleRequest:
             rows=[each.columns for each in prompts] if environment else (),
         )
 
+    def list_turns(self, numbers: range) -> list[Turn]:
+        """Return the prompts with these numbers as single turns."""
+        return [Turn(f"{self.name}/{n}", self.prompts[n], self.max_new_tokens) for n in numbers]
+
+    def find_max_tokens(self, number: int) -> int:
+        """Return the greatest length of a sequence that answers a prompt."""
+        return len(self.prompts[number]) + max_added_tokens(self.environment) + self.max_new_tokens
+
+    def check_episodes(self, examples: Sequence[Example]) -> None:
+        """Raise TrainingError if too many episodes of some examples have failed."""
+        if self.environment:
+            episodes = list_episodes(examples)
+            check_failures(self.environment, episodes, len(episodes))
+
 
 def can_sample(parallel: ParallelConfig) -> bool:
     """True if ranks that are divided so can sample."""
@@ -103,56 +121,93 @@ def sample_part(
     environment needs the ``tokenizer``.
     """
     numbers = range(*divide(len(request.prompts), num_parts, part))
-    generate = functools.partial(_generate, model, request, cache_tokens)
-    return answer_prompts(generate, request, numbers, tokenizer, model.layout.model)
+    if not numbers:
+        return []
+    if not request.environment:
+        return _answer_once(model, request, request.list_turns(numbers), cache_tokens)
+    lengths = [request.find_max_tokens(number) for number in numbers]
+    seq_len = min(max(lengths), model.config.learned_positions or max(lengths))
+    needed = request.num_samples * sum(length + PAGE_SIZE for length in lengths)
+    cache_range = (seq_len + PAGE_SIZE, min(cache_tokens or needed, needed))
+    with Batcher(_build_engine(model, seq_len), cache_range=cache_range) as batcher:
+        sampler = _EngineSampler(batcher, request)
+        return run_episodes(sampler, request, numbers, tokenizer, model.layout.model, seq_len)
 
 
-def answer_prompts(
-    generate: Callable[[Sequence[Turn], int], list[list[Answer]]],
+def run_episodes(
+    sampler: Sampler,
     request: SampleRequest,
     numbers: range,
     tokenizer: Tokenizer | None,
     ranks: Group,
+    seq_len: int,
 ) -> list[Example]:
-    """Return the prompts with these numbers and their answers, on all ``ranks`` that share the model.
+    """Return the episodes of the prompts with these numbers, on all ``ranks`` that share the model.
 
-    ``generate`` samples a given number of continuations of each turn.
+    ``seq_len`` is the length of the sampler's longest sequence.
     """
-    if not numbers:
-        return []
-    if request.environment:
-        assert tokenizer is not None
-        episodes = Episodes(request.environment, tokenizer, ranks, request.max_new_tokens)
-        rows = {f"{request.name}/{number}": request.rows[number] for number in numbers}
-        return episodes.run(rows, request.num_samples, request.seed, lambda turns: generate(turns, 1))
-    turns = [Turn(f"{request.name}/{n}", request.prompts[n], request.max_new_tokens) for n in numbers]
-    groups = generate(turns, request.num_samples)
-    return [Example(tuple(turn.ids), answers) for turn, answers in zip(turns, groups, strict=True)]
+    assert tokenizer is not None
+    assert request.environment is not None
+    episodes = Episodes(request.environment, tokenizer, ranks, request.max_new_tokens)
+    rows = {f"{request.name}/{n}": request.rows[n] for n in numbers}
+    max_tokens = {f"{request.name}/{n}": min(request.find_max_tokens(n), seq_len) for n in numbers}
+    total = len(request.prompts) * request.num_samples
+    return episodes.serve(rows, request.num_samples, request.seed, sampler, max_tokens, total)
 
 
-def _generate(
-    model: Transformer, request: SampleRequest, cache_tokens: int, turns: Sequence[Turn], num_samples: int
-) -> list[list[Answer]]:
-    requests = [
-        TextRequest(
-            name=turn.name,
-            ids=tuple(turn.ids),
-            max_new_tokens=turn.max_new_tokens,
-            sampling=SamplingConfig(temperature=request.temperature, seed=request.seed),
-            is_over=lambda ids: ids[-1] in request.stop_ids,
-            num_top=0,
-            score_temperature=request.temperature or 1.0,  # greedy answers have the model's own scores
-        )
-        for turn in turns
-    ]
-    seq_len = max(len(turn.ids) + turn.max_new_tokens for turn in turns)
-    model.config.check_seq_len(seq_len, where="a prompt and max_new_tokens", fix="lower max_new_tokens")
-    engine = _build_engine(model, seq_len)
-    groups = dict(sample_requests(engine, requests, num_samples, cache_tokens=cache_tokens))
+class _EngineSampler:
+    """Turns in continuous batching; the prefix cache spares a turn the prefill of the earlier ones."""
+
+    def __init__(self, batcher: Batcher, request: SampleRequest) -> None:
+        self._batcher = batcher
+        self._request = request
+        self._names: dict[SequenceState, str] = {}
+
+    def advance(self, new: Sequence[Turn]) -> dict[str, Answer]:
+        for turn in new:
+            _check_length(self._batcher.engine.model, turn)
+            # It is the turn's first and only sample, as ``sample_requests`` names it.
+            text = _build_request(self._request, turn._replace(name=f"{turn.name}/0"))
+            self._names[self._batcher.add(text)] = turn.name
+        for _ in range(_STEPS_PER_POLL):
+            if finished := [each for each in self._batcher.step() if each.finish_reason]:
+                return {self._names.pop(each): _read_answer(each) for each in finished}
+        return {}
+
+
+def _answer_once(
+    model: Transformer, request: SampleRequest, turns: Sequence[Turn], cache_tokens: int
+) -> list[Example]:
+    longest = max(turns, key=lambda turn: len(turn.ids))
+    _check_length(model, longest)
+    engine = _build_engine(model, len(longest.ids) + longest.max_new_tokens)
+    requests = [_build_request(request, turn) for turn in turns]
+    groups = dict(sample_requests(engine, requests, request.num_samples, cache_tokens=cache_tokens))
     return [
-        [Answer(one.ids, logprobs=[score.logprob for score in one.scores]) for one in groups[index]]
-        for index in range(len(turns))
+        Example(tuple(turn.ids), [_read_answer(each) for each in groups[index]])
+        for index, turn in enumerate(turns)
     ]
+
+
+def _check_length(model: Transformer, turn: Turn) -> None:
+    seq_len = len(turn.ids) + turn.max_new_tokens
+    model.config.check_seq_len(seq_len, where="a prompt and max_new_tokens", fix="lower max_new_tokens")
+
+
+def _build_request(request: SampleRequest, turn: Turn) -> TextRequest:
+    return TextRequest(
+        name=turn.name,
+        ids=tuple(turn.ids),
+        max_new_tokens=turn.max_new_tokens,
+        sampling=SamplingConfig(temperature=request.temperature, seed=request.seed),
+        is_over=lambda ids: ids[-1] in request.stop_ids,
+        num_top=0,
+        score_temperature=request.temperature or 1.0,  # greedy answers have the model's own scores
+    )
+
+
+def _read_answer(sequence: SequenceState) -> Answer:
+    return Answer(sequence.ids, logprobs=[score.logprob for score in sequence.scores])
 
 
 def sample(policy: ExampleModel, request: SampleRequest, tokenizer: Tokenizer | None = None) -> list[Example]:
@@ -171,7 +226,9 @@ def sample(policy: ExampleModel, request: SampleRequest, tokenizer: Tokenizer | 
             cache_tokens=policy.cache_tokens,
             tokenizer=tokenizer,
         )
-    return [example for part in gather_objects(mine, writers) for example in part]
+    examples = [example for part in gather_objects(mine, writers) for example in part]
+    request.check_episodes(examples)
+    return examples
 
 
 def build_policy_engine(policy: ExampleModel) -> Engine:

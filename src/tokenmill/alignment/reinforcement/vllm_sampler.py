@@ -1,9 +1,9 @@
 """vLLM as the sampler of a task of ``rollouts``, and what ``tokenmill plan`` checks of it."""
 
-import functools
 import shlex
 import shutil
 from collections.abc import Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import PurePath
 
@@ -13,11 +13,11 @@ from tokenmill import system
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.planning.fit import gib
 from tokenmill.alignment.planning.origins import max_tokens_at, sizes_at
-from tokenmill.alignment.reinforcement.episodes import Turn
+from tokenmill.alignment.reinforcement.episode_pool import Turn
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
-from tokenmill.alignment.reinforcement.sampling import SampleRequest, answer_prompts
+from tokenmill.alignment.reinforcement.sampling import SampleRequest, run_episodes
 from tokenmill.checkpoint import Checkpoint
-from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.errors import ConfigError, EndpointError, TokenmillError
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
     EstimateTable,
@@ -27,7 +27,7 @@ from tokenmill.executors.planning.estimate import (
 )
 from tokenmill.inference.generation.sampling import uniform
 from tokenmill.inference.vllm_config import VllmConfig, check_model
-from tokenmill.inference.vllm_server import TokenRequest, VllmServer
+from tokenmill.inference.vllm_server import SampledTokens, TokenRequest, VllmServer
 from tokenmill.models.origins import config_at, naming_job
 from tokenmill.parallel.collectives import alone
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -39,6 +39,7 @@ _HOST_BYTES = 16_000_000_000
 _HOST_BYTES_PER_GPU = 8_000_000_000
 _MAX_WEIGHTS_SHARE = 0.9  # of a GPU; vLLM takes about so much by default, its KV cache included
 _NODE_FOLDERS = ("/dev/shm", "/run", "/tmp", "/var/tmp")  # noqa: S108 - only compared
+_POLL_SECONDS = 0.01
 
 
 def sample_with_vllm(
@@ -49,27 +50,72 @@ def sample_with_vllm(
     tokenizer: Tokenizer | None,
 ) -> list[Example]:
     """Return the prompts with these numbers, with answers that vLLM samples from a checkpoint."""
-    generate = functools.partial(_generate, server, source, request)
-    return answer_prompts(generate, request, numbers, tokenizer, alone(torch.device("cpu")))
+    if not numbers:
+        return []
+    if not request.environment:
+        turns = request.list_turns(numbers)
+        groups = server.sample(source, [_build_request(request, each, request.num_samples) for each in turns])
+        return [
+            Example(tuple(turn.ids), [Answer(each.ids, logprobs=each.logprobs) for each in group])
+            for turn, group in zip(turns, groups, strict=True)
+        ]
+    threads = ThreadPoolExecutor(server.num_connections)
+    try:
+        sampler = _VllmSampler(server, source, request, threads)
+        return run_episodes(sampler, request, numbers, tokenizer, alone(torch.device("cpu")), server.seq_len)
+    finally:
+        threads.shutdown(wait=False, cancel_futures=True)
+        server.log_output()
 
 
-def _generate(
-    server: VllmServer, source: Checkpoint, request: SampleRequest, turns: Sequence[Turn], num_samples: int
-) -> list[list[Answer]]:
-    requests = [
-        TokenRequest(
-            ids=turn.ids,
-            num_samples=num_samples,
-            max_new_tokens=turn.max_new_tokens,
-            temperature=request.temperature,
-            stop_ids=request.stop_ids,
-            # vLLM gives sample k the seed + k, so the seeds of two prompts must be far apart.
-            seed=int(uniform(request.seed, turn.name, 0) * (1 << 52)),
-        )
-        for turn in turns
-    ]
-    groups = server.sample(source, requests)
-    return [[Answer(each.ids, logprobs=each.logprobs) for each in group] for group in groups]
+class _VllmSampler:
+    """Turns as concurrent requests; a server that replaces a lost one gets all open ones again."""
+
+    def __init__(
+        self, server: VllmServer, source: Checkpoint, request: SampleRequest, threads: ThreadPoolExecutor
+    ) -> None:
+        self._server = server
+        self._source = source
+        self._request = request
+        self._threads = threads
+        self._open: dict[Future[list[SampledTokens]], Turn] = {}
+        self._unsent: list[Turn] = []
+        self._num_restarts = 0
+
+    def advance(self, new: Sequence[Turn]) -> dict[str, Answer]:
+        self._unsent += new
+        self._server.start(self._source)
+        try:
+            self._server.load(self._source)
+            for turn in self._unsent:
+                own = _build_request(self._request, turn, 1)
+                self._open[self._threads.submit(self._server.complete, own)] = turn
+            self._unsent = []
+            done = wait(self._open, _POLL_SECONDS, FIRST_COMPLETED).done
+            samples = {future: future.result()[0] for future in done}
+        except EndpointError as error:
+            self._server.discard(error, self._num_restarts)
+            self._num_restarts += 1
+            for future in self._open:
+                future.cancel()
+            self._unsent += self._open.values()
+            self._open = {}
+            return {}
+        if samples:
+            self._num_restarts = 0
+        return {self._open.pop(key).name: Answer(ids, logprobs=own) for key, (ids, own) in samples.items()}
+
+
+def _build_request(request: SampleRequest, turn: Turn, num_samples: int) -> TokenRequest:
+    return TokenRequest(
+        ids=turn.ids,
+        num_samples=num_samples,
+        max_new_tokens=turn.max_new_tokens,
+        temperature=request.temperature,
+        stop_ids=request.stop_ids,
+        # vLLM gives sample k the seed + k, so the seeds of two prompts must be far apart.
+        seed=int(uniform(request.seed, turn.name, 0) * (1 << 52)),
+    )
 
 
 def check_vllm(config: VllmConfig, training: OnPolicyConfig, request: EstimateRequest) -> Findings:

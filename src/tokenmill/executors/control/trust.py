@@ -43,7 +43,7 @@ _RECORDS = (
     RECORD_JSON,
 )
 _INNER_RECORDS = ("code/*", "code/site/*", "sources", "sources/**/*", "container/*", f"jobs/*/{JOB_YAML}")
-_CODE_KEYS = ("entry", "kind", "function", "factory", "tools", "allow_modules")
+_CODE_KEYS = ("entry", "kind", "function", "factory", "agent", "tools", "allow_modules")
 _DOTTED_NAME = re.compile(r"(?!tokenmill\.)\w+([.:]\w+)+")
 _MAX_SHOWN = 3
 

@@ -1,0 +1,313 @@
+"""The episode of an agent: custom code that has a loop of its own, and sees the policy as a chat API.
+
+A request that repeats an earlier exchange and adds messages continues that exchange's ids. Any other request
+is rendered by the chat template, and begins a new sequence. Either way the recorded ids are the ones that the
+policy has read, so the recorded log-probabilities are the trainer's.
+"""
+
+import contextlib
+import json
+import logging
+import math
+import secrets
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+from tokenmill.alignment.examples import Answer
+from tokenmill.alignment.reinforcement.calls import Caller
+from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
+from tokenmill.alignment.reinforcement.episode_pool import AbortedError, Policy, Turn
+from tokenmill.alignment.reinforcement.trajectories import (
+    Episode,
+    Row,
+    TokenSequence,
+    Trajectory,
+    read_prompt,
+)
+from tokenmill.errors import ContextLengthError, FormatError, InputError
+from tokenmill.inference.api.bodies import ChatRequest
+from tokenmill.inference.api.completions import ApiModel, Completions
+from tokenmill.inference.api.prompts import check_context
+from tokenmill.inference.api.reading import UnsupportedOptionError
+from tokenmill.inference.generation.detokenise import StopStrings, whole_text
+from tokenmill.inference.generation.sequences import TokenScore
+from tokenmill.tokens.chat.messages import Chat, Message, template_options
+from tokenmill.tokens.chat.turns import ids_after_turn, num_shared
+from tokenmill.tokens.tokenizer import Tokenizer
+
+__all__: list[str] = []
+
+MODEL_NAME = "policy"
+_OVERRIDDEN = (
+    *("temperature", "top_p", "top_k", "min_p", "seed", "ignore_eos", "logit_bias"),
+    *("presence_penalty", "frequency_penalty", "repetition_penalty"),
+)
+"""Options with which samples would leave the policy, or the samples of a prompt would be equal."""
+_log = logging.getLogger("tokenmill.alignment")
+_warned: set[str] = set()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Endpoint:
+    """The policy as a server of OpenAI's chat completions, for the time of one episode."""
+
+    base_url: str
+    api_key: str = field(repr=False)
+    """Tells the episode's requests from those of others."""
+    model: str = MODEL_NAME
+
+
+@dataclass(frozen=True)
+class AgentSetup:
+    """What all episodes of a batch share."""
+
+    config: EnvironmentConfig
+    tokenizer: Tokenizer
+    max_new_tokens: int
+    """Limit of one reply."""
+    base_url: str
+    running: dict[str, "AgentEpisode"]
+    """The episodes that the server answers, by their keys."""
+
+
+class _Exchange(NamedTuple):
+    """A reply that a later request may continue."""
+
+    chat: Chat
+    """Ends with the reply, as the agent got it."""
+    sequence: TokenSequence
+    num_ids: int
+    """Of the sequence, up to the end of the reply."""
+
+
+@dataclass(frozen=True)
+class OpenCall:
+    """A request whose turn is being sampled."""
+
+    completions: Completions
+    chat: Chat
+    turn: Turn
+    parent: _Exchange | None
+
+
+class AgentEpisode:
+    """One episode, with the record of its requests; the server calls it from other threads.
+
+    Args:
+        setup: the agent.
+        name: seeds its turns.
+        row: the columns of its prompt.
+        max_tokens: limit of a request with its reply.
+    """
+
+    def __init__(self, setup: AgentSetup, name: str, row: Row, max_tokens: int) -> None:
+        self._setup = setup
+        self._name = name
+        self._row = row
+        self._model = ApiModel(
+            name=MODEL_NAME,
+            tokenizer=setup.tokenizer,
+            vocab_size=setup.tokenizer.vocab_size,
+            max_tokens=max_tokens,
+            template_options=template_options(row.get("chat_template_kwargs")),
+        )
+        self._episode = Episode(prompt=read_prompt(row))
+        self._sequences: list[TokenSequence] = []
+        self._exchanges: list[_Exchange] = []
+        self._last_messages: Sequence[Message] = ()
+        self._lock = threading.Lock()
+        self._num_requests = self._num_open = 0
+        self._is_over = False
+
+    def play(self, policy: Policy) -> Trajectory:
+        """Run the agent; raises TrainingError if its reward is no number."""
+        setup, config = self._setup, self._setup.config
+        self.policy = policy
+        endpoint = Endpoint(base_url=setup.base_url, api_key=secrets.token_urlsafe(24))
+        row = json.loads(json.dumps(self._row))  # other episodes have the same row
+        function = config.agent_function
+        reward = failure = None
+        self._answered = time.monotonic()
+        setup.running[endpoint.api_key] = self
+        with Caller(config.timeout_seconds) as caller:
+            try:
+                reward = caller.call(lambda: function(row, endpoint), self._find_idle_seconds)
+            except Exception as error:
+                failure = error
+        del setup.running[endpoint.api_key]
+        with self._lock:  # a reply that is still being sampled has no part in the reward
+            self._is_over = True
+        if failure is not None:
+            self._episode.fail(failure, config.agent, "", config.timeout_seconds)
+        elif not self._sequences:
+            self._episode.problems.append("episode_error")
+            self._episode.failure = {
+                "what": f"{config.agent} returned without a reply of the policy",
+                "got": f"{reward!r:.200}",
+                "fix": "give its client endpoint.base_url and endpoint.api_key, and let it raise its errors",
+            }
+        else:
+            self._episode.set_reward(reward, config.agent)
+        return Trajectory(self._episode, self._sequences)
+
+    def _find_idle_seconds(self) -> float:
+        """Return the time since the agent last waited for the policy."""
+        if self.policy.is_closed:
+            return math.inf
+        return 0.0 if self._num_open else time.monotonic() - self._answered
+
+    @contextlib.contextmanager
+    def answering(self) -> Iterator[None]:
+        """Stop the agent's clock for the time of a request; only the server's event loop calls it."""
+        self._num_open += 1
+        try:
+            yield
+        finally:
+            self._answered = time.monotonic()
+            self._num_open -= 1
+
+    def begin(self, body: ChatRequest) -> OpenCall:
+        """Return the turn of a request; raises InputError, ConfigError or FormatError if it is refused."""
+        body = _on_policy(body)
+        tokenizer, limit = self._model.tokenizer, self._setup.config.max_requests
+        with self._lock:
+            number = self._num_requests
+            self._num_requests += 1
+        if number >= limit:
+            raise InputError(
+                "the episode has made too many requests",
+                expected=f"at most {limit}",
+                fix=f"--set jobs.JOB.config.environment.max_requests={2 * limit}",
+            )
+        name = f"{self._name}/{number}"
+        with self._naming_limit():
+            completions = Completions(body, self._model, name)
+            _check_unconstrained(completions)
+            chat = body.chat(tokenizer.special.chat_template, self._model.template_options)
+            parent, ids = self._find_parent(chat) if body.has_generation_prompt else (None, ())
+            ids = ids or completions.requests[0].ids
+            check_context(len(ids), self._model.max_tokens, "messages")
+        limits = [self._setup.max_new_tokens, self._model.max_tokens - len(ids)]
+        if body.max_new_tokens:
+            limits.append(body.max_new_tokens)
+        return OpenCall(completions, chat, Turn(name, ids, min(limits)), parent)
+
+    @contextlib.contextmanager
+    def _naming_limit(self) -> Iterator[None]:
+        try:
+            yield
+        except ContextLengthError as error:
+            more = 2 * self._setup.config.max_added_tokens
+            raise ContextLengthError(
+                "the conversation is longer than the training allows",
+                where="messages",
+                expected=error.expected,
+                got=error.got,
+                fix=f"shorten it, or --set jobs.JOB.config.environment.max_added_tokens={more}",
+            ) from error
+
+    def _find_parent(self, chat: Chat) -> tuple[_Exchange | None, tuple[int, ...]]:
+        """Return the longest exchange that a conversation continues, and the ids of that conversation."""
+        fitting = [
+            each
+            for each in self._exchanges[::-1]
+            if len(each.chat.messages) < len(chat.messages)
+            and each.chat == chat.first(len(each.chat.messages))
+        ]
+        if not fitting:
+            return None, ()
+        parent = max(fitting, key=lambda each: len(each.chat.messages))
+        before = parent.sequence.ids[: parent.num_ids]
+        new = chat.messages[len(parent.chat.messages) :]
+        try:
+            return parent, (*before, *ids_after_turn(self._model.tokenizer, parent.chat, new, before[-1]))
+        except (FormatError, InputError):  # the template can render the conversation only as a whole
+            return None, ()
+
+    def finish(self, call: OpenCall, answer: Answer) -> dict[str, Any]:
+        """Record the answer to a request; returns the choice of its response, or raises AbortedError."""
+        tokenizer, body = self._model.tokenizer, call.completions.body
+        num_kept = _find_stop(tokenizer, answer.ids, body.stops)
+        if num_kept:
+            answer = Answer(answer.ids[:num_kept], logprobs=answer.logprobs[:num_kept])
+        has_ended = answer.ids[-1] in tokenizer.special.stop_ids
+        ids = answer.ids[:-1] if has_ended else answer.ids
+        scores = [TokenScore(logprob=each, top=()) for each in answer.logprobs[: len(ids)]]
+        reason = "stop" if has_ended or num_kept else "length"
+        text = whole_text(tokenizer, ids, body.stops)
+        choice = call.completions.choice(0, text, ids, scores if body.logprobs else (), reason)
+        reply = Message.read({**choice["message"], "content": choice["message"]["content"] or ""})
+        with self._lock:
+            if self._is_over:
+                raise AbortedError
+            sequence = self._add_ids(call, answer)
+            # The ids of a reply hold its stop string, which the agent has not got.
+            if not num_kept and isinstance(body, ChatRequest) and body.has_generation_prompt:
+                self._exchanges.append(_Exchange(call.chat.then(reply), sequence, len(sequence.ids)))
+            self._add_messages(call, reply)
+            self._episode.is_finished = reason == "stop" or len(ids) == body.max_new_tokens  # its own limit
+        return choice
+
+    def _add_ids(self, call: OpenCall, answer: Answer) -> TokenSequence:
+        parent = call.parent
+        if parent is not None and parent.num_ids == len(parent.sequence.ids):
+            sequence = parent.sequence
+        else:  # also a second branch, in which the replies that it shares carry no loss again
+            sequence = TokenSequence()
+            self._sequences.append(sequence)
+        sequence.add_context(call.turn.ids[len(sequence.ids) :])
+        sequence.add_sample(answer)
+        return sequence
+
+    def _add_messages(self, call: OpenCall, reply: Message) -> None:
+        episode, messages = self._episode, call.chat.messages
+        new = [each.as_dict() for each in messages[num_shared(self._last_messages, messages) :]]
+        if episode.messages:
+            episode.messages += new
+        else:
+            episode.prompt = new
+        episode.messages.append(reply.as_dict())
+        episode.content = reply.content
+        episode.num_calls += len(reply.tool_calls)
+        episode.problems += call.completions.problems
+        self._last_messages = (*messages, reply)
+
+
+def _on_policy(body: ChatRequest) -> ChatRequest:
+    """Return a request without the options that the training decides; raises InputError for some others."""
+    if body.n > 1 or body.top_logprobs:
+        raise UnsupportedOptionError(
+            "an option that a policy in training does not support",
+            where="n" if body.n > 1 else "top_logprobs",
+            fix="leave it out",
+        )
+    plain = ChatRequest(messages=[])
+    changed = {
+        name: getattr(plain, name) for name in _OVERRIDDEN if getattr(body, name) != getattr(plain, name)
+    }
+    for name in changed.keys() - _warned:
+        _warned.add(name)
+        _log.warning(
+            "the agent's option %s is ignored: samples must follow the policy, at the job's temperature", name
+        )
+    return replace(body, **changed)
+
+
+def _check_unconstrained(completions: Completions) -> None:
+    if completions.rule is not None:
+        raise UnsupportedOptionError(
+            "a constrained reply is no sample of the policy, so the training cannot learn from it",
+            where="tool_choice" if completions.rule.kind == "tools" else "response_format",
+            fix='ask for the format in the prompt and reward it; send "tool_choice": "auto"',
+        )
+
+
+def _find_stop(tokenizer: Tokenizer, ids: Sequence[int], stops: Sequence[str]) -> int:
+    """Return the number of ids up to the end of the first stop string; 0 if there is none."""
+    if not stops:
+        return 0
+    is_over = StopStrings(tokenizer, stops)
+    return next((count for count in range(1, len(ids) + 1) if is_over(ids[:count])), 0)

@@ -1,0 +1,110 @@
+"""The HTTP server through which agents reach the policy: chat completions, on loopback, by episodes' keys."""
+
+import asyncio
+import contextlib
+import socket
+import threading
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import uvicorn
+from fastapi import FastAPI, Request
+from fastapi.responses import Response
+from starlette.exceptions import HTTPException
+
+from tokenmill.alignment.reinforcement.agent_episodes import MODEL_NAME, AgentEpisode, OpenCall
+from tokenmill.alignment.reinforcement.episode_pool import AbortedError
+from tokenmill.errors import TokenmillError
+from tokenmill.inference.api.bodies import ChatRequest
+from tokenmill.inference.api.reading import read_body
+from tokenmill.serving.protocol import error_response, event, json_response, parse_json
+
+__all__: list[str] = []
+
+_KEEP_ALIVE_SECONDS = 3600
+"""A connection that the server closes while a client reuses it would fail a request."""
+_SHUTDOWN_SECONDS = 1
+
+
+@contextlib.contextmanager
+def serve_agents(running: Mapping[str, AgentEpisode]) -> Iterator[str]:
+    """Serve the episodes that are running, by their keys; yields the base URL."""
+    config = uvicorn.Config(
+        _make_app(running),
+        log_config=None,
+        log_level="warning",
+        loop="asyncio",
+        ws="none",
+        lifespan="off",
+        timeout_keep_alive=_KEEP_ALIVE_SECONDS,
+        timeout_graceful_shutdown=_SHUTDOWN_SECONDS,
+    )
+    server = uvicorn.Server(config)
+    with socket.create_server(("127.0.0.1", 0), backlog=config.backlog) as listener:
+        # Connections inherit it; without it every response waits for a delayed acknowledgement.
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        base_url = f"http://127.0.0.1:{listener.getsockname()[1]}/v1"
+        thread = threading.Thread(target=server.run, args=([listener],), name="agent-server", daemon=True)
+        thread.start()
+        try:
+            yield base_url
+        finally:
+            server.should_exit = True
+            thread.join()
+
+
+def _make_app(running: Mapping[str, AgentEpisode]) -> FastAPI:
+    app = FastAPI(openapi_url=None)
+
+    def find_episode(request: Request) -> AgentEpisode:
+        episode = running.get(request.headers.get("authorization", "").removeprefix("Bearer "))
+        if episode is None:
+            raise HTTPException(401, "no running episode has this key; send endpoint.api_key")
+        return episode
+
+    async def models(request: Request) -> Response:
+        find_episode(request)
+        card = {"id": MODEL_NAME, "object": "model", "created": 0, "owned_by": "tokenmill"}
+        return json_response({"object": "list", "data": [card]})
+
+    async def chat(request: Request) -> Response:
+        episode = find_episode(request)
+        with episode.answering():
+            data = await request.body()
+            call = await asyncio.to_thread(lambda: episode.begin(read_body(ChatRequest, parse_json(data))))
+            answer = await asyncio.wrap_future(episode.policy.submit(call.turn))
+            return _respond(call, await asyncio.to_thread(episode.finish, call, answer))
+
+    app.add_route("/v1/models", models)
+    app.add_route("/v1/chat/completions", chat, methods=["POST"])
+    for kind in (TokenmillError, AbortedError, HTTPException):
+        app.add_exception_handler(kind, _refuse)
+    return app
+
+
+async def _refuse(request: Request, error: Exception) -> Response:
+    path = request.url.path
+    if isinstance(error, TokenmillError):
+        return error_response(path, 400, str(error), error)
+    if isinstance(error, AbortedError):  # clients would try again after a status of 500
+        return error_response(path, 400, "the episode has ended")
+    status, detail = vars(error)["status_code"], vars(error)["detail"]
+    if status == 404:
+        detail = "a policy in training has only /v1/chat/completions and /v1/models"
+    return error_response(path, status, detail)
+
+
+def _respond(call: OpenCall, choice: dict[str, Any]) -> Response:
+    """Return a whole response, or a stream that has the reply in one chunk."""
+    completions = call.completions
+    num_prompt, num_new = len(call.turn.ids), completions.usage["completion_tokens"]
+    usage = {"prompt_tokens": num_prompt, "completion_tokens": num_new, "total_tokens": num_prompt + num_new}
+    if not completions.body.stream:
+        return json_response(completions.response([choice]) | {"usage": usage})
+    delta = choice.pop("message")
+    for index, each in enumerate(delta.get("tool_calls", ())):
+        each["index"] = index
+    chunks = [completions.chunk(choice | {"delta": delta})]
+    if completions.body.counts_usage:
+        chunks.append(completions.chunk(None) | {"usage": usage})
+    return Response(b"".join(map(event, chunks)) + b"data: [DONE]\n\n", media_type="text/event-stream")

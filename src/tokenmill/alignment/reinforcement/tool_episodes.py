@@ -1,0 +1,245 @@
+"""The episode of an environment with tools: the policy calls them, reads their results, and continues.
+
+Results are appended to the sampled ids. Earlier reasoning therefore stays, also where the chat template would
+drop it.
+"""
+
+import contextlib
+import json
+import logging
+import random
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from tokenmill.alignment.examples import Answer
+from tokenmill.alignment.reinforcement.calls import Caller, CallTimeoutError
+from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
+from tokenmill.alignment.reinforcement.episode_pool import AbortedError, Policy, Turn
+from tokenmill.alignment.reinforcement.trajectories import (
+    TOOL_TIMEOUT,
+    Episode,
+    Row,
+    TokenSequence,
+    Trajectory,
+    printable,
+    read_prompt,
+)
+from tokenmill.custom import find_user_line
+from tokenmill.errors import FormatError, InputError, TrainingError
+from tokenmill.tokens.chat.messages import Chat, Message, ToolCall
+from tokenmill.tokens.chat.parsing import parse_reply, reads_calls
+from tokenmill.tokens.chat.turns import ids_after_turn
+from tokenmill.tokens.prompts import prompt_ids
+from tokenmill.tokens.tokenizer import Tokenizer
+
+__all__: list[str] = []
+
+_MAX_CHARACTERS_PER_TOKEN = 64
+"""A result with more does not fit, and is not tokenized."""
+_log = logging.getLogger("tokenmill.alignment")
+
+
+class _FailedError(Exception):
+    """The episode has recorded a failure, and ends."""
+
+
+@dataclass(frozen=True)
+class ToolSetup:
+    """What all episodes of a batch share."""
+
+    config: EnvironmentConfig
+    tokenizer: Tokenizer
+    schemas: Sequence[Row]
+    max_new_tokens: int
+    """Limit of all turns and results of an episode together."""
+    slots: threading.Semaphore
+    """One is held during each call of custom code."""
+
+
+class ToolEpisode:
+    """One episode, with its object of the environment.
+
+    Args:
+        setup: the environment.
+        name: seeds its turns.
+        row: the columns of its prompt.
+        seed: of the module ``random``; alike for the answers of a prompt, which are compared with each other.
+    """
+
+    def __init__(self, setup: ToolSetup, name: str, row: Row, seed: str) -> None:
+        self._setup = setup
+        self._config = setup.config
+        self._tokenizer = setup.tokenizer
+        self._name = name
+        self._row = row
+        self._seed = seed
+        self._sequence = TokenSequence()
+        self._episode = Episode(prompt=read_prompt(row))
+        self._num_turns = 0
+
+    def play(self, policy: Policy) -> Trajectory:
+        """Run the episode.
+
+        Raises:
+            TrainingError: the environment makes a prompt too long, or its reward is no number.
+            ChatError: the chat template has no tools.
+        """
+        self._policy = policy
+        with Caller(self._config.timeout_seconds) as self._caller, contextlib.suppress(_FailedError):
+            self._seed_random(self._seed)
+            self._environment = self._own("its constructor", self._config.environment_class)
+            with self._closing():
+                self._begin()
+                while self._take_turn() and self._call_tools():
+                    pass
+                self._end()
+        return Trajectory(self._episode, [self._sequence] if self._num_turns else [])
+
+    @contextlib.contextmanager
+    def _closing(self) -> Iterator[None]:
+        try:
+            yield
+        finally:
+            try:
+                if hasattr(self._environment, "close"):
+                    with self._setup.slots:
+                        self._caller.call(self._environment.close)
+            except Exception as error:  # the episode itself is sound
+                self._episode.problems.append("close_error")
+                _log.warning("%s.close has failed: %r", self._config.factory, error)
+
+    def _seed_random(self, seed: str) -> None:
+        if self._config.is_lockstep:
+            random.seed(seed)
+
+    def _begin(self) -> None:
+        row, config = self._row, self._config
+        self._tools = config.functions(self._environment)
+        messages = read_prompt(row)
+        self._chat = Chat.read(messages, options=row.get("chat_template_kwargs"), unused=set())
+        num_own = len(prompt_ids(self._tokenizer, self._chat))
+        *before, last = self._chat.messages
+        if hasattr(self._environment, "reset"):
+            copy = json.loads(json.dumps({**row, "prompt": messages}))  # other episodes have the same row
+            text = self._own("reset", lambda: self._environment.reset(**copy))
+            last = last if text is None else replace(last, content=f"{last.content}{text}")
+        self._chat = replace(self._chat, messages=(*before, last), tools=tuple(self._setup.schemas))
+        self._episode.prompt = [each.as_dict() for each in self._chat.messages]
+        self._sequence.add_context(prompt_ids(self._tokenizer, self._chat))
+        if not reads_calls(self._tokenizer):
+            raise TrainingError(
+                "the tool calls of the model's chat template cannot be parsed",
+                where="chat_template",
+                fix="teach the model other tags by SFT: --set jobs.examples.config.chat_template=plain",
+            )
+        self._max_tokens = len(self._sequence.ids) + self._setup.max_new_tokens
+        if (num_added := len(self._sequence.ids) - num_own) > config.max_added_tokens:
+            raise TrainingError(
+                "the tools' schemas and the text of reset make a prompt too long",
+                where=f"prompt {last.content!r:.80}",
+                expected=f"at most {config.max_added_tokens} added tokens",
+                got=str(num_added),
+                fix=f"--set jobs.JOB.config.environment.max_added_tokens={2 * num_added}",
+            )
+
+    def _take_turn(self) -> bool:
+        """Sample a turn; returns whether its calls are to be answered."""
+        ids = tuple(self._sequence.ids)
+        turn = Turn(f"{self._name}/{self._num_turns}", ids, self._max_tokens - len(ids))
+        answer = self._policy.submit(turn).result()
+        self._add_turn(answer)
+        has_ended = answer.ids[-1] in self._tokenizer.special.stop_ids
+        self._episode.is_finished = has_ended and not self._message.tool_calls
+        if not (has_ended and self._message.tool_calls):
+            return False
+        if self._num_turns > self._config.max_tool_calling_iterations:
+            self._episode.problems.append("too_many_turns")
+            return False
+        return True
+
+    def _add_turn(self, answer: Answer) -> None:
+        episode = self._episode
+        reply = parse_reply(self._tokenizer, answer.ids, prompt=self._sequence.ids, tools=self._chat.tools)
+        self._sequence.add_sample(answer)
+        self._num_turns += 1
+        # some templates insist on ids of nine characters
+        calls = [
+            replace(call, id=call.id or f"call{episode.num_calls + place:05d}")
+            for place, call in enumerate(reply.message.tool_calls)
+        ]
+        self._message = replace(reply.message, tool_calls=tuple(calls))
+        episode.messages.append(self._message.as_dict())
+        episode.content = self._message.content
+        episode.problems += reply.problems
+
+    def _call_tools(self) -> bool:
+        """Answer the calls of the last turn; returns whether their results leave room for another."""
+        self._seed_random(f"{self._seed}/{self._name}/{self._num_turns}")
+        results = [self._result(call) for call in self._message.tool_calls]
+        num_free = self._max_tokens - len(self._sequence.ids)
+        if sum(len(each.content) for each in results) > _MAX_CHARACTERS_PER_TOKEN * num_free:
+            return False
+        chat = self._chat.then(self._message)
+        try:
+            ids = ids_after_turn(self._tokenizer, chat, results, self._sequence.ids[-1])
+        except (FormatError, InputError):  # Llama 3's refuses two calls at once, which a policy may sample
+            self._episode.problems.append("template_error")
+            return False
+        if len(ids) >= num_free:
+            return False
+        self._chat = chat.then(*results)
+        self._sequence.add_context(ids)
+        self._episode.messages += [each.as_dict() for each in results]
+        return True
+
+    def _end(self) -> None:
+        if self._config.has_reward:
+            self._seed_random(f"{self._seed}/{self._name}")
+            reward = self._own("get_reward", self._environment.get_reward)
+            self._episode.set_reward(reward, f"{self._config.factory}.get_reward")
+        for name, value in list(getattr(self._environment, "__dict__", {}).items()):
+            if not name.startswith("_"):
+                with contextlib.suppress(TypeError, ValueError):  # such as a connection
+                    self._episode.attributes[name] = json.loads(json.dumps(value))
+
+    def _result(self, call: ToolCall) -> Message:
+        """Result of a call; an error is one too, from which the policy can learn."""
+        episode = self._episode
+        episode.num_calls += 1
+        if call.name not in self._tools:
+            episode.problems.append("unknown_tool")
+            value: Any = {"error": f"no tool {call.name}; there are: {', '.join(self._tools)}"}
+        else:
+            arguments = json.loads(json.dumps(call.arguments))  # the tool may change them
+            name = self._config.find_tool_name(call.name)
+            try:
+                value = self._call(lambda: self._tools[call.name](**arguments))
+            except AbortedError:
+                raise
+            except CallTimeoutError as error:
+                episode.fail(error, name, "", self._config.timeout_seconds, TOOL_TIMEOUT)
+                raise _FailedError from error
+            except Exception as error:
+                episode.problems.append("tool_error")
+                value = {"error": f"{type(error).__name__}: {error}"}
+                line = find_user_line(error, name)
+                episode.error = f"{call.name} raised {error!r:.200}" + (f" at {line}" if line else "")
+        return Message("tool", printable(str(value)), name=call.name, tool_call_id=call.id)
+
+    def _own(self, what: str, function: Callable[[], Any]) -> Any:
+        """Result of a call that the policy has no part in; the episode fails with it."""
+        try:
+            return self._call(function)
+        except AbortedError:
+            raise
+        except Exception as error:
+            self._episode.fail(error, self._config.factory, f" in {what}", self._config.timeout_seconds)
+            raise _FailedError from error
+
+    def _call(self, function: Callable[[], Any]) -> Any:
+        with self._setup.slots:
+            if self._policy.is_closed:
+                raise AbortedError
+            return self._caller.call(function)
