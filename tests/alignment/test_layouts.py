@@ -132,6 +132,14 @@ def test_gradients_equal_those_of_one_process(method, small, tmp_path):
     compare(method, small[METHODS[method][1]], tmp_path, LAYOUTS, microbatches=(1, 25))
 
 
+@pytest.mark.slow
+def test_a_loss_of_whole_answers_does_not_depend_on_the_layout(small, tmp_path, monkeypatch):
+    module, kind, own = METHODS["grpo"]
+    gspo = {"loss_type": "grpo", "importance_sampling_level": "sequence", "num_passes": 2}
+    monkeypatch.setitem(METHODS, "gspo", (module, kind, own | gspo))
+    compare("gspo", small[kind], tmp_path, [{}], microbatches=(1,))
+
+
 ZERO2, FSDP = {"sharding": "gradients"}, {"sharding": "parameters"}
 
 

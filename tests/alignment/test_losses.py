@@ -2,6 +2,7 @@
 
 import itertools
 import json
+from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,7 +16,9 @@ from tokenmill.alignment.preferences.losses import LOSSES, LossOptions, Side
 from tokenmill.alignment.reinforcement import policy_gradients
 from tokenmill.alignment.reinforcement.experience import Experience, advantages_of, policy_loss, value_loss
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
+from tokenmill.errors import ConfigError
 from tokenmill.tokens.special import SpecialTokens
+from tokenmill.values import build, plain
 
 TRL = json.loads((Path(__file__).parent / "trl_numbers.json").read_text())
 GIVEN = {name: torch.tensor(each, dtype=torch.float64) for name, each in TRL["inputs"].items()}
@@ -103,14 +106,77 @@ def test_on_policy(name):
 @pytest.mark.parametrize("name", ["grpo clip_high", "grpo masked", "distill"])
 def test_asymmetric_clipping_masks_and_distillation(name):
     config = OnPolicyConfig(method=name.split()[0], clip_high=0.28)
+    as_trl(name, *grpo_loss(config, "masked" in name))
+    assert TRL["grpo clip_high"]["loss"] != TRL["grpo k3_ratio"]["loss"]
+
+
+def grpo_loss(config, is_masked=False):
+    """The loss of the given answers, and their log-probabilities; those of five tokens may be masked."""
     tables = (cut(GIVEN[key]) for key in ("old", "reference", "values"))
     batch = list(map(Experience, GIVEN["rewards"].tolist(), *tables))
-    kept = [n for n, length in enumerate(LENGTHS) if length < 5 or "masked" not in name]
+    kept = [n for n, length in enumerate(LENGTHS) if length < 5 or not is_masked]
     own, advantages, new = (
         [each[n] for n in kept] for each in (batch, advantages_of(config, batch, None), cut(NEW))
     )
-    as_trl(name, policy_loss(config, own, advantages), new)
-    assert TRL["grpo clip_high"]["loss"] != TRL["grpo k3_ratio"]["loss"]
+    return policy_loss(config, own, advantages, len(batch) - len(kept)), new
+
+
+@pytest.mark.parametrize("name", [name for name in TRL if name.startswith("variant ")])
+def test_variants_of_grpo(name):
+    _, loss_type, level, scale, high, *masked = name.split()
+    options = {"loss_type": loss_type, "importance_sampling_level": level, "scale_rewards": scale}
+    config = OnPolicyConfig(method="grpo", clip_high=float(high), max_new_tokens=7, **options)
+    loss, new = grpo_loss(config, bool(masked))
+    as_trl(name, loss, new)
+    assert 0 < sum(loss(number, each)["clipped"] for number, each in enumerate(new)) < 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class Capped:
+    cap: float = 1.1
+    fault: str = ""
+
+    def loss(self, completion):
+        weights = (completion.logprobs - completion.old_logprobs).exp().clamp(max=self.cap).detach()
+        losses = -weights * completion.advantage * completion.logprobs
+        completion.old_logprobs.zero_()  # which must not reach the next pass
+        if self.fault == "random":
+            return losses * torch.rand(())
+        return getattr(losses, self.fault)() if self.fault else losses
+
+
+CAPPED = {"kind": f"{__name__}.Capped"}
+
+
+def test_a_custom_policy_loss_equals_the_built_in_one():
+    config = build(OnPolicyConfig, {"method": "grpo", "loss_type": CAPPED}, where="config")
+    assert build(OnPolicyConfig, plain(config), where="config") == config
+    loss, new = grpo_loss(config)
+    for _ in range(2):
+        as_trl("variant cispo token group 1.1", loss, new)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"method": "rloo", "scale_rewards": "none"}, "method=grpo"),
+        ({"method": "ppo", "loss_type": "cispo"}, "method=grpo"),
+        ({"loss_type": "cispo", "clip_high": 0.28}, "clip_high=5"),
+        ({"loss_type": "cispo", "clip": 0.1}, "no effect"),
+        ({"loss_type": CAPPED, "clip_high": 0.28}, "a field of the class"),
+        ({"loss_type": CAPPED | {"fault": "sum"}}, "one number for each token"),
+        ({"loss_type": CAPPED | {"fault": "detach"}}, "has no gradient"),
+        ({"loss_type": CAPPED | {"fault": "random"}}, "draws random numbers"),
+        ({"loss_type": CAPPED | {"fault": "typo"}}, r"(?s)raised AttributeError.*test_losses\.py"),
+    ],
+)
+def test_unfit_policy_losses_are_refused(options, message):
+    with pytest.raises(ConfigError, match=message):
+        build(OnPolicyConfig, {"method": "grpo"} | options, where="config")
+
+
+def test_the_options_of_policy_losses_keep_released_identities():
+    assert not plain(OnPolicyConfig()).keys() & {"loss_type", "importance_sampling_level", "scale_rewards"}
 
 
 # A policy over three tokens, of which 0 ends an answer: logits at the beginning, after 1 and after 2.

@@ -20,6 +20,17 @@ import trl
 LENGTHS = (3, 5, 2, 4, 5, 1, 4, 3)
 """Tokens of eight answers: four chosen and four rejected ones, or four answers to each of two prompts."""
 TRL = Path(trl.__file__).parent
+VARIANTS = (
+    "grpo token group 0.2",
+    "grpo sequence group 0.1",
+    "grpo sequence group 0.1 masked",
+    "dapo sequence batch 0.1",
+    "dr_grpo token none 0.2",
+    "dr_grpo token none 0.2 masked",
+    "cispo token group 1.1",
+    "cispo sequence batch 1.05 masked",
+)
+"""loss_type, importance_sampling_level, scale_rewards and epsilon_high."""
 Case = tuple[str, dict[str, Any]]
 
 
@@ -159,6 +170,24 @@ class Losses:
         trainer.beta, by_token = 0.0, {**first, "advantages": self.inputs["reference"] - self.old}
         yield "distill", self.result(run_lines(path, marks, inputs=by_token, **variables)["loss"])
 
+    def variants(self) -> Iterator[Case]:
+        """GRPO with the options that a case's name gives; ``masked`` truncates answers of five tokens."""
+        path = TRL / "trainer/grpo_trainer.py"
+        marks = ("def _compute_loss(", 'advantages = inputs["advantages"]', "if self._entropy_bonus_enabled")
+        for case in VARIANTS:
+            loss_type, level, scale, high, *masked = case.split()
+            trainer = Options(beta=0.05, epsilon_low=0.2, epsilon_high=float(high), max_completion_length=7)
+            vars(trainer).update(loss_type=loss_type, importance_sampling_level=level, scale_rewards=scale)
+            vars(trainer).update(model=Options(), accelerator=self.accelerator)
+            trainer.args = Options(use_bias_correction_kl=True)
+            mask = self.mask * (self.mask.sum(1, keepdim=True) < 5) if masked else self.mask
+            variables = {"self": trainer, "rewards": self.inputs["rewards"], "num_generations": 4}
+            variables |= {"mask": mask, "num_items_in_batch": mask.sum(), "entropy_mask": None}
+            variables |= {"old_per_token_logps": self.old, "ref_per_token_logps": self.inputs["reference"]}
+            variables |= {"per_token_logps": self.new, "nanstd": sys.modules["trl.trainer.utils"].nanstd}
+            first = run_lines(path, ("mean_grouped_rewards = torch.nanmean", "is_std_zero = "), **variables)
+            yield f"variant {case}", self.result(run_lines(path, marks, inputs=first, **variables)["loss"])
+
     def ppo(self, path: Path) -> Iterator[Case]:
         """PPO, on answers of full length: TRL puts the reward of a shorter one behind its end."""
         variables = run_lines(path, ("def masked_mean", "\nclass "), Any=Any)
@@ -190,6 +219,7 @@ def write_numbers(folder: Path, older: Path) -> None:
         ("source", f"tools/compare/alignment, TRL {trl.__version__}; PPO: {next(older.glob('trl-*')).stem}"),
         ("inputs", {name: each.tolist() for name, each in numbers.inputs.items()} | {"lengths": LENGTHS}),
         *(*numbers.supervised(), *numbers.paired(), *numbers.other_preferences(), *numbers.grouped()),
+        *numbers.variants(),
         *numbers.ppo(older / "trl/experimental/ppo/ppo_trainer.py"),
     ]
     lines = [f"{json.dumps(name)}: {json.dumps(value)}" for name, value in cases]

@@ -1,5 +1,6 @@
 """Sampled answers with their advantages, and their losses: all in which the on-policy methods differ."""
 
+import functools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -10,9 +11,13 @@ from torch import Tensor
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.model import Terms
 from tokenmill.alignment.reinforcement import policy_gradients as formulas
+from tokenmill.alignment.reinforcement.custom_losses import Completion, call_loss
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 
 __all__: list[str] = []
+
+_CISPO_CAP = 5.0
+"""TRL's default, after ScaleRL (arXiv:2510.13786)."""
 
 
 @dataclass(frozen=True)
@@ -74,38 +79,66 @@ def advantages_of(
         "reinforce": lambda returns: formulas.above_average(returns, earlier_mean),
         "rloo": formulas.leave_one_out,
         "raft": formulas.best_of_k,
-        "grpo": formulas.group_relative,
+        "grpo": functools.partial(formulas.group_relative, scale=config.scale_rewards),
     }
     return list(estimates[config.method](returns_pk).flatten())
 
 
 def policy_loss(
-    config: OnPolicyConfig, batch: Sequence[Experience], advantages: Sequence[Tensor]
+    config: OnPolicyConfig, batch: Sequence[Experience], advantages: Sequence[Tensor], num_masked: int = 0
 ) -> Callable[[int, Tensor], Terms]:
-    """Loss of an answer of a minibatch, by its number and log-probabilities: a mean over all actions."""
+    """Loss of an answer of a minibatch, by its number and log-probabilities: its share of the mean.
+
+    Every divisor is that of the whole minibatch, so the gradient does not depend on ranks or microbatches.
+    ``num_masked`` further answers carry no loss; as in TRL, they count where GRPO divides by the answers.
+    """
     num_tokens = sum(len(each.old) for each in batch)
+    num_answers = len(batch) + num_masked
     clips = (math.inf, None) if config.method == "vanilla_pg" else (config.clip, config.clip_high)
 
     def loss(number: int, logprobs: Tensor) -> Terms:
         if (weights := batch[number].weights) is not None:
             logprobs = formulas.with_weighted_gradient(logprobs, _sent(weights, logprobs))
-        log_ratio, advantage = (
-            logprobs - _sent(batch[number].old, logprobs),
-            _sent(advantages[number], logprobs),
-        )
+        old = _sent(batch[number].old, logprobs)
+        advantage = _sent(advantages[number], logprobs)
+        log_ratio = logprobs - old
         terms = {"log_ratio": log_ratio.abs().sum() / num_tokens}
         if config.method == "raft":
             return terms | {"loss": -advantage * logprobs.sum() / num_tokens}
         if config.method in ("reinforce", "rloo"):
             own, is_clipped = formulas.clipped_surrogate(log_ratio.sum(), advantage, *clips)
             return terms | {"loss": own / len(batch), "clipped": is_clipped * len(logprobs) / num_tokens}
-        own, is_clipped = formulas.clipped_surrogate(log_ratio, advantage, *clips)
+        if isinstance(config.loss_type, str):
+            own, is_clipped = _token_losses(config, logprobs, log_ratio, advantage, clips)
+            terms["clipped"] = is_clipped.sum() / num_tokens
+        else:
+            completion = Completion(logprobs, old, advantage, num_tokens / num_answers)
+            own = call_loss(config.loss_type, completion, f"on an answer of {len(logprobs)} tokens")
         if config.method == "grpo":
             reference = _sent(batch[number].reference, logprobs)
             own = own + config.beta * formulas.kl_loss(logprobs, reference, log_ratio, config.kl_loss)
-        return terms | {"loss": own.sum() / num_tokens, "clipped": is_clipped.sum() / num_tokens}
+        if config.loss_type == "grpo":
+            return terms | {"loss": own.sum() / (num_answers * max(1, len(logprobs)))}
+        if config.loss_type == "dr_grpo":
+            return terms | {"loss": own.sum() / (num_answers * config.max_new_tokens)}
+        return terms | {"loss": own.sum() / num_tokens}
 
     return loss
+
+
+def _token_losses(
+    config: OnPolicyConfig,
+    logprobs_t: Tensor,
+    log_ratio_t: Tensor,
+    advantage: Tensor,
+    clips: tuple[float, float | None],
+) -> tuple[Tensor, Tensor]:
+    """Return the loss of each token of an answer, and whether it is clipped."""
+    if config.importance_sampling_level == "sequence":  # GSPO (arXiv:2507.18071)
+        log_ratio_t = log_ratio_t.mean().expand_as(log_ratio_t)
+    if config.loss_type == "cispo":
+        return formulas.cispo(logprobs_t, log_ratio_t, advantage, config.clip_high or _CISPO_CAP)
+    return formulas.clipped_surrogate(log_ratio_t, advantage, *clips)
 
 
 def _sent(values: Tensor, like: Tensor) -> Tensor:

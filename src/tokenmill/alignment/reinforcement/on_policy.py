@@ -415,7 +415,8 @@ class OnPolicy:
             if not numbers:
                 continue
             own = [batch[number] for number in numbers]
-            loss = policy_loss(config, own, [advantages[number] for number in numbers])
+            num_masked = size * len(examples[first :: config.num_minibatches]) - len(numbers)
+            loss = policy_loss(config, own, [advantages[number] for number in numbers], num_masked)
             found.append(self.updaters[0].update(step, self._policy.learn_each(read, loss)))
             for critic in self.updaters[1:]:
                 metrics = critic.update(step, critic.model.learn_each(read, value_loss(config, own)))

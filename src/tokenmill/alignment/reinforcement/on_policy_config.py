@@ -1,11 +1,12 @@
 """Options of on-policy learning."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from tokenmill.alignment.configs import INPUTS, SamplingOptions, TuningConfig
 from tokenmill.alignment.planning.work import HeldModel, Sampled, Work
+from tokenmill.alignment.reinforcement.custom_losses import CustomPolicyLoss, probe_loss
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig, max_added_tokens
 from tokenmill.alignment.reinforcement.rewards import (
     MODEL_INPUT,
@@ -84,10 +85,20 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     kl_loss: Literal["k3_ratio", "k2", "k3"] = "k3_ratio"
     """Estimator in the loss of grpo. k3 times π / π_old, as in TRL, and k2 have the gradient of the KL; k3,
     as in the paper, has not."""
+    loss_type: Literal["dapo", "grpo", "dr_grpo", "cispo"] | CustomPolicyLoss = added("dapo")  # noqa: RUF009
+    """Loss of grpo, as in TRL. dapo averages over all tokens, grpo over each answer's first, and dr_grpo
+    divides by ``max_new_tokens``; cispo weights log-probabilities by capped ratios. A class is named as in
+    ``{kind: mine.losses.Gated, OPTION: VALUE}``."""
+    importance_sampling_level: Literal["token", "sequence"] = added("token")
+    """For grpo: each token has its own ratio, or the geometric mean of its answer's, as in GSPO."""
+    scale_rewards: Literal["group", "batch", "none"] = added("group")
+    """For grpo: advantages are divided by the deviation of the prompt's rewards, of the step's, or by none,
+    as in Dr. GRPO."""
     clip: float = 0.2
     """Ratios of new and old probabilities beyond 1 ± clip give no gradient."""
     clip_high: float | None = added(None)
-    """Asymmetric clipping: the upper bound is 1 + clip_high; DAPO has 0.28. null: as ``clip``."""
+    """Asymmetric clipping: the upper bound is 1 + clip_high; DAPO has 0.28. null: as ``clip``. For cispo
+    it is the cap of the ratio itself, as in TRL, and null is 5."""
     dynamic_sampling: bool = added(False)
     """Drop prompts whose answers all have the same reward, and sample further ones until the step is full."""
     max_sampling_rounds: int = added(8)
@@ -147,6 +158,35 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
             check_rewards(self.rewards, self.environment)
         if self.dynamic_sampling:
             self._check_dynamic_sampling()
+        self._check_loss()
+
+    def _check_loss(self) -> None:
+        if self.method != "grpo":
+            of_grpo = ("loss_type", "importance_sampling_level", "scale_rewards")
+            self._refuse_options(of_grpo, "method grpo", self.method, "--set jobs.JOB.config.method=grpo")
+        if not isinstance(self.loss_type, str):
+            names = ("importance_sampling_level", "clip", "clip_high")
+            self._refuse_options(names, "a built-in loss_type", "a class", "make it a field of the class")
+            probe_loss(self.loss_type)
+        if self.loss_type != "cispo":
+            return
+        self._refuse_options(("clip",), "a loss_type with a lower bound", "cispo", "leave it out")
+        if self.clip_high is not None and self.clip_high < 1:
+            raise ConfigError(
+                "cispo caps ratios at clip_high itself, so this value would cap those of unchanged tokens",
+                where="clip_high",
+                expected="1 or more",
+                got=f"{self.clip_high:g}",
+                fix="--set jobs.JOB.config.clip_high=5",
+            )
+
+    def _refuse_options(self, names: Sequence[str], expected: str, got: str, fix: str) -> None:
+        """Raise ConfigError if one of these options does not have its default."""
+        for name in names:
+            if getattr(self, name) != getattr(OnPolicyConfig, name):
+                raise ConfigError(
+                    "an option that has no effect here", where=name, expected=expected, got=got, fix=fix
+                )
 
     def _check_vllm(self) -> None:
         if self.dtype == "float64":

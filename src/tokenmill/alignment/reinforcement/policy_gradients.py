@@ -6,7 +6,7 @@
     raft         answer   1 for the prompt's best answer by R, else 0       negative log-likelihood
     vanilla_pg   token    return less a learned value: GAE with λ = 1       ratio of each token
     ppo          token    GAE                                               clipped ratio of each token
-    grpo         token    r standardised among the prompt's answers         the same, plus β KL
+    grpo         token    r standardised among the prompt's answers         the same, plus β KL; or CISPO's
     distill      token    log π_teacher - log π                             clipped ratio of each token
 
 R = r - β log(π / π_ref) is the reward r less a penalty for leaving the reference. In the first update after
@@ -25,6 +25,7 @@ from torch.nn import functional
 __all__: list[str] = []
 
 KlEstimator = Literal["k1", "k2", "k3"]
+RewardScale = Literal["group", "batch", "none"]
 
 
 def kl_estimate(logprobs_t: Tensor, reference_t: Tensor, estimator: KlEstimator) -> Tensor:
@@ -73,9 +74,16 @@ def best_of_k(returns_pk: Tensor) -> Tensor:
     return functional.one_hot(returns_pk.argmax(dim=1), returns_pk.shape[1]).to(returns_pk.dtype)
 
 
-def group_relative(rewards_pk: Tensor) -> Tensor:
-    """GRPO (arXiv:2402.03300, section 4.1.2): (r - mean) / deviation among the answers of a prompt."""
-    return (rewards_pk - rewards_pk.mean(dim=1, keepdim=True)) / (rewards_pk.std(dim=1, keepdim=True) + 1e-4)
+def group_relative(rewards_pk: Tensor, scale: RewardScale = "group") -> Tensor:
+    """GRPO (arXiv:2402.03300, section 4.1.2): (r - mean) / deviation among the answers of a prompt.
+
+    The deviation may instead be that of the whole batch, or be left out, as in Dr. GRPO (arXiv:2503.20783).
+    """
+    centered_pk = rewards_pk - rewards_pk.mean(dim=1, keepdim=True)
+    if scale == "none":
+        return centered_pk
+    deviation = rewards_pk.std() if scale == "batch" else rewards_pk.std(dim=1, keepdim=True)
+    return centered_pk / (deviation + 1e-4)
 
 
 def generalised_advantages(rewards_t: Tensor, values_t: Tensor, gamma: float, lam: float) -> Tensor:
@@ -102,6 +110,15 @@ def clipped_surrogate(
     ratio, high = log_ratio.exp(), clip if clip_high is None else clip_high
     plain, bounded = -advantage * ratio, -advantage * ratio.clamp(1 - clip, 1 + high)
     return torch.maximum(plain, bounded), bounded > plain
+
+
+def cispo(logprobs_t: Tensor, log_ratio_t: Tensor, advantage: Tensor, cap: float) -> tuple[Tensor, Tensor]:
+    """CISPO's loss -min(ρ, cap) A log π (arXiv:2506.13585), and where a positive advantage is capped.
+
+    The ratio is only a weight, so a token keeps its gradient however far it has moved.
+    """
+    ratio_t = log_ratio_t.detach().exp()
+    return -ratio_t.clamp(max=cap) * advantage * logprobs_t, (ratio_t > cap) & (advantage > 0)
 
 
 def importance_weights(trainer_t: Tensor, sampler_t: Tensor, cap: float) -> Tensor:

@@ -1,0 +1,76 @@
+"""A user's own policy loss, which ``loss_type`` names: its interface, its call, and its trial."""
+
+from typing import Annotated, NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from tokenmill.custom import Interface, blaming, name_of, source_of
+from tokenmill.errors import ConfigError
+from tokenmill.values import ByName
+
+__all__ = ["Completion", "PolicyLoss"]
+
+
+class Completion(NamedTuple):
+    """A sampled answer as a custom loss reads it; T is the number of its sampled tokens."""
+
+    logprobs: Tensor
+    """[T], under the policy that learns; only these have a gradient."""
+    old_logprobs: Tensor
+    """[T], under the policy that sampled it."""
+    advantage: Tensor
+    """One number, without dims."""
+    mean_length: float
+    """Tokens with a loss for each answer of the minibatch. The factor mean_length / T turns the mean over
+    all tokens into a mean over answers."""
+
+
+class PolicyLoss(Protocol):
+    """A custom policy loss: a frozen dataclass, whose fields are its options."""
+
+    def loss(self, completion: Completion) -> Tensor:
+        """Return the loss of each token, [T]. The trainer adds β KL, and averages over all tokens."""
+
+
+POLICY_LOSS = Interface(what="policy loss", method="loss", parameters=("completion",))
+CustomPolicyLoss = Annotated[PolicyLoss, ByName(POLICY_LOSS.find)]
+
+
+def call_loss(loss: PolicyLoss, completion: Completion, during: str) -> Tensor:
+    """Call a custom loss; raises ConfigError if it fails, or returns anything but a number for each token."""
+    # A loss that changes its arguments in place must not change those of the next pass.
+    copy = completion._replace(
+        logprobs=completion.logprobs.clone(),
+        old_logprobs=completion.old_logprobs.clone(),
+        advantage=completion.advantage.clone(),
+    )
+    with blaming(loss, during, ConfigError):
+        result: object = loss.loss(copy)
+    if not isinstance(result, Tensor) or result.shape != completion.logprobs.shape:
+        raise ConfigError(
+            f"{name_of(loss)} does not return one number for each token",
+            where=f"{source_of(loss.loss)}, {during}",
+            expected=f"a tensor {list(completion.logprobs.shape)}",
+            got=f"a tensor {list(result.shape)}" if isinstance(result, Tensor) else repr(result)[:100],
+            fix="leave out the sum or mean over tokens, or end with .expand_as(completion.logprobs)",
+        )
+    return result
+
+
+@torch.enable_grad()
+def probe_loss(loss: PolicyLoss) -> None:
+    """Try a custom loss on a made-up answer; raises ConfigError if it fails, has no gradient or has state."""
+    attributes = repr(vars(loss))
+    logprobs_t = torch.linspace(-2, -1, 5, requires_grad=True)
+    completion = Completion(logprobs_t, torch.linspace(-2.1, -0.9, 5), torch.tensor(0.5), 4.0)
+    first, second = (call_loss(loss, completion, "in a trial on a made-up answer") for _ in range(2))
+    if not first.requires_grad:
+        what = "has no gradient"
+        fix = "compute it from logprobs, without detach() or item()"
+    elif repr(vars(loss)) != attributes or not torch.allclose(first, second, rtol=0, atol=0, equal_nan=True):
+        what = "keeps state or draws random numbers, which a checkpoint would lose"
+        fix = "let it depend on its options and the completion alone"
+    else:
+        return
+    raise ConfigError(f"{name_of(loss)} {what}", where=source_of(loss.loss), fix=fix)
