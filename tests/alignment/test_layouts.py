@@ -120,7 +120,7 @@ def same(expected, ranks):
         changes = [open_pieces(each["checkpoint"]).state.extra[CHANGE_KEY] for each in outputs]
         assert changes[0] == pytest.approx(changes[1], rel=1e-6)
     one, other = (metrics_of(each)[-1] for each in outputs)
-    for name in one.keys() - {"seconds", "peak_memory_bytes", "samples", "clipped"}:
+    for name in one.keys() - {"seconds", "peak_memory_bytes", "samples", "tool_errors", "clipped"}:
         assert other[name] == pytest.approx(one[name], abs=1e-10), name
 
 

@@ -1,13 +1,17 @@
 """Metrics and samples of a training: in its log, its status line, trackers, the report and a file."""
 
 import statistics
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from tokenmill import storage
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.session import Session
-from tokenmill.operations.curves.labels import METHOD_LABELS
+from tokenmill.errors import FormatError
+from tokenmill.executors.gangs.episode_files import list_episode_steps, read_episodes
+from tokenmill.html.units import counted
+from tokenmill.operations.curves.labels import METHOD_LABELS, TERM_PREFIX
 from tokenmill.training.monitoring.metrics import TimeLeft, finite, peak_memory_bytes
 from tokenmill.training.monitoring.status import StatusWriter
 from tokenmill.training.tracking.tracked_job import track_job
@@ -17,6 +21,9 @@ __all__: list[str] = []
 
 BEFORE_KEY = "before"
 """The record of step 1 has the measurement of step 0 under this key, since every record is an update."""
+_TEXTS = ("samples", "tool_errors")
+"""Keys of a record that hold no number."""
+_MAX_ERROR_KINDS = 5
 _WARNINGS = {
     "skipped": "an update was skipped: loss or gradient is not finite",
     "unscored_prompts": "prompts were left out because an answer has no reward",
@@ -76,10 +83,10 @@ class Monitor:
         self._task.log.info("before the training: %s", ", ".join(f"{n} {v:.4g}" for n, v in metrics.items()))
 
     def add(self, step: int, metrics: Mapping[str, Any]) -> None:
-        """Record a step: numbers, and perhaps ``samples``."""
+        """Record a step: numbers, and perhaps ``samples`` and ``tool_errors``."""
         if self._task.rank:
             return
-        numbers = {name: value for name, value in metrics.items() if name != "samples"}
+        numbers = {name: value for name, value in metrics.items() if name not in _TEXTS}
         numbers["peak_memory_bytes"] = peak_memory_bytes(self._device)
         self._records.append(
             {"step": step, **metrics, **{name: finite(each) for name, each in numbers.items()}}
@@ -90,7 +97,8 @@ class Monitor:
         self._tracked.flush()
         if step == 1 and self._before:
             self._records[-1] = {**self._records[-1], BEFORE_KEY: self._before}
-        names = [*METHOD_LABELS, *(f"heldout_{name}" for name in METHOD_LABELS)]
+        shown = _list_shown_metrics(numbers)
+        names = [*shown, *(f"heldout_{name}" for name in shown)]
         words = [
             f"step {step} of {self._num_steps}",
             *(f"{n} {numbers[n]:.4g}" for n in names if n in numbers),
@@ -98,6 +106,9 @@ class Monitor:
         self._task.log.info("%s", ", ".join(words))
         for name in filter(numbers.get, _WARNINGS):
             self._task.log.warning("step %d: %s", step, _WARNINGS[name])
+        for error in metrics.get("tool_errors", ()):
+            count = counted(error["count"], "episode")
+            self._task.log.warning("step %d, in %s: %s", step, count, error["message"])
         left_seconds = self._time_left.after_step(step, self._num_steps)
         self._report(", ".join(words[:2]), left_seconds=left_seconds)
 
@@ -120,16 +131,50 @@ class Monitor:
             f"In {count} of {len(records)} steps {what}." for what, count in counts.items() if count
         ]:
             task.report.note(f"Warnings of {task.job.name}", *notes)
+        self._add_errors()
         for record in [each for each in records if each["step"] in (1, last_step) and "samples" in each]:
             items = [
                 {"title": each["prompt"], "text": each["answer"], "note": f"reward {each['reward']:.3g}"}
                 for each in record["samples"]
             ]
             task.report.texts(f"Samples of step {record['step']}", items=items)
+        for step in sorted({1, last_step}.intersection(list_episode_steps(task.job_url))):
+            self._add_episodes(step)
+
+    def _add_errors(self) -> None:
+        """Report the commonest errors of tools, each with its first message."""
+        counts = Counter[str]()
+        firsts: dict[str, str] = {}
+        for record in self._records:
+            for error in record.get("tool_errors", ()):
+                counts[error["kind"]] += error["count"]
+                firsts.setdefault(error["kind"], f"first in step {record['step']:,}: {error['message']}")
+        commonest = counts.most_common(_MAX_ERROR_KINDS)
+        notes = [f"In {counted(count, 'episode')}, {firsts[kind]}" for kind, count in commonest]
+        if len(counts) > len(commonest):
+            notes.append(f"The job's log has {counted(len(counts) - len(commonest), 'further kind')}.")
+        if notes:
+            self._task.report.note(f"Warnings of the tools of {self._task.job.name}", *notes)
+
+    def _add_episodes(self, step: int) -> None:
+        try:
+            episodes = read_episodes(self._task.job_url, step)
+        except FormatError as error:  # a node has crashed while it wrote them
+            self._task.log.warning("the report lacks the episodes of step %d: %s", step, error)
+            return
+        items = [
+            {
+                "title": each["title"],
+                "text": "\n\n".join(f"[{turn['role']}]\n{turn['text']}" for turn in each["turns"]),
+                "note": each["note"],
+            }
+            for each in episodes
+        ]
+        self._task.report.texts(f"Episodes of step {step}", items=items)
 
     def _add_summary(self) -> None:
         rows = []
-        for name in METHOD_LABELS:
+        for name in _list_shown_metrics(name for each in self._records for name in each):
             values = self._values(name)
             if not values:
                 continue
@@ -141,3 +186,10 @@ class Monitor:
 
     def _values(self, name: str) -> list[float]:
         return [each[name] for each in self._records if each.get(name) is not None]
+
+
+def _list_shown_metrics(names: Iterable[str]) -> list[str]:
+    """Return the main metrics of all methods; the reward's terms among some names follow the reward."""
+    trained = {name.removeprefix("heldout_") for name in names}
+    terms = sorted(name for name in trained if name.startswith(TERM_PREFIX))
+    return list(dict.fromkeys(["reward", *terms, *METHOD_LABELS]))

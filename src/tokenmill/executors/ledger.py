@@ -14,6 +14,7 @@
       quarantine/          shards that failed too often
       progress/            checkpoints of a gang, shared by its attempts
       curves/              the numbers of every step of a training, for live curves
+      episodes/            the best and the worst episode of some steps of a reinforcement learning
       starts.json          the options and the checkpoint that a training began with
       status/              step, loss and times of each attempt of a training
       verdicts/            causes of a gang's failed attempts; see ``nodes.blame``

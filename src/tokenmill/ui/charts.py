@@ -8,7 +8,7 @@ from typing import Any
 
 from tokenmill.checkpoint_index import list_steps
 from tokenmill.operations.curves.figures import choose_charts
-from tokenmill.operations.curves.labels import HELDOUT_PREFIX, base_metric
+from tokenmill.operations.curves.labels import HELDOUT_PREFIX, place_heldout
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.ui.query import Query
 from tokenmill.ui.series import SeriesOptions, build_series, read_options
@@ -80,10 +80,9 @@ def _group_charts(metrics: Sequence[str]) -> list[dict[str, Any]]:
     """Return the charts; each has the held-out variants of its metric as ``heldout``, with their names."""
     charts: dict[str, dict[str, Any]] = {}
     for chart in choose_charts(metrics):
-        base = base_metric(chart.metric)
+        base, label = place_heldout(chart.metric)
         if chart.metric.startswith(HELDOUT_PREFIX) and base in charts:
-            name = chart.metric.partition("/")[2]
-            charts[base]["heldout"][chart.metric] = f"held out: {name}" if name else "held out"
+            charts[base]["heldout"][chart.metric] = label
         else:
             charts[chart.metric] = {**asdict(chart), "heldout": {}}
     return list(charts.values())

@@ -26,9 +26,17 @@ class ShownTraining:
     @property
     def has_samples(self) -> bool:
         """True if its steps lead back to their samples, which those of alignment do not."""
+        return not self._entry.startswith("tokenmill.alignment.")
+
+    @property
+    def has_episodes(self) -> bool:
+        """True if it is a reinforcement learning, which records episodes of some steps."""
+        return not self.has_samples and self._entry.endswith(".on_policy.run")
+
+    @property
+    def _entry(self) -> str:
         folder = self.run.now.folder(self.job)
-        entry = self.run.remember(("entry", self.job), folder.url, lambda: folder.job.entry)
-        return not entry.startswith("tokenmill.alignment.")
+        return self.run.remember(("entry", self.job), folder.url, lambda: folder.job.entry)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -23,6 +23,12 @@ from tokenmill.alignment.loop import measure_work, train
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
+from tokenmill.alignment.reinforcement.diagnosis import (
+    ScoredBatch,
+    choose_episodes,
+    describe_errors,
+    describe_rewards,
+)
 from tokenmill.alignment.reinforcement.experience import (
     Experience,
     advantages_of,
@@ -41,7 +47,8 @@ from tokenmill.alignment.verdict.probes import shorten_question
 from tokenmill.alignment.verdict.scores import Scores, finite_values, number_questions
 from tokenmill.alignment.verdict.wording import Probes
 from tokenmill.alignment.weights import Role
-from tokenmill.errors import DivergenceError, TrainingError
+from tokenmill.errors import DivergenceError, StorageError, TrainingError
+from tokenmill.executors.gangs.episode_files import write_episodes
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import ports, role
@@ -150,7 +157,7 @@ class OnPolicy:
         return metrics
 
     def evaluate(self) -> dict[str, float]:
-        """Mean reward of one answer to each held-out prompt, and its KL to a teacher."""
+        """Mean reward of one answer to each held-out prompt, that of each term, and its KL to a teacher."""
         prompts = self._heldout.spread(self._config.heldout_examples)
         if not prompts or not can_sample(self._config.parallel):
             return {}
@@ -159,6 +166,10 @@ class OnPolicy:
         rewards, means = self._reward(examples)
         found = {"reward": float(rewards.nanmean()), "examples": int(rewards.isfinite().sum())}
         values = {"reward": finite_values(rewards.flatten().tolist())}
+        for name, scores in self._rewards.terms.items():
+            values[name] = finite_values([math.nan if each is None else each for each in scores])
+            if name in means:
+                found[name] = means[name]
         if self._distills:
             batch = self._experience(examples, torch.zeros_like(rewards), is_stale=False, is_heldout=True)
             kls = [float(each.kl.sum()) for each in batch]
@@ -235,9 +246,11 @@ class OnPolicy:
         wanted, first = config.batch_size // config.num_samples, step + self.state.get("num_refills", 0)
         examples: list[Example] = []
         rewards, means, counts = [], [], Counter[str](unscored_prompts=0)
+        scored = []
         for number in range(first, first + (config.max_sampling_rounds if config.dynamic_sampling else 1)):
             sampled, staleness = self._sample(step, number)
             own_pk, terms = self._reward(sampled)
+            scored.append(ScoredBatch(sampled, own_pk, self._rewards.terms))
             if self._distills:  # needs no rewards
                 own_pk = own_pk.nan_to_num()
             is_known = own_pk.isfinite().all(dim=1)
@@ -249,7 +262,7 @@ class OnPolicy:
             useful = (rewards_pk != rewards_pk[:, :1]).any(dim=1).nonzero()[:, 0].tolist()
             if len(useful) >= wanted:
                 break
-        metrics = {**_means(means), **counts, "staleness": staleness}
+        metrics = {**self._diagnose(scored, means, step), **counts, "staleness": staleness}
         if not self._distills:
             metrics["flat"] = int(self._check_rewards(examples, rewards_pk, counts, step))
         if any(means):
@@ -363,6 +376,23 @@ class OnPolicy:
             values = score(self.updaters[1].model)
         return list(map(Experience, rewards_pk.flatten().tolist(), old, reference, values))
 
+    def _is_recorded(self, step: int) -> bool:
+        return step in (1, self.num_steps) or step % self._config.samples_every_steps == 0
+
+    def _diagnose(
+        self, batches: Sequence[ScoredBatch], means: Sequence[Mapping[str, float]], step: int
+    ) -> dict[str, Any]:
+        """Return the metrics of all that a step has sampled, and record its best and worst episode."""
+        task = self._session.task
+        if task.rank == 0 and self._is_recorded(step):
+            try:
+                write_episodes(task.job_url, step, choose_episodes(batches, self._session.tokenizer))
+            except (StorageError, OSError) as error:
+                task.log.warning("the episodes of step %d are not recorded: %s", step, error)
+        names = dict.fromkeys(name for each in means for name in each)
+        terms = {name: statistics.fmean(each[name] for each in means if name in each) for name in names}
+        return terms | describe_rewards(batches) | describe_errors(batches)
+
     def _describe(
         self, samples: Sequence[RewardSample], batch: Sequence[Experience], step: int
     ) -> dict[str, Any]:
@@ -385,11 +415,9 @@ class OnPolicy:
         }
         if episodes := [each.episode for each in samples if each.episode]:
             found["tool_calls"] = statistics.fmean(each.num_calls for each in episodes)
-        if (errors := [each.error for each in episodes if each.error]) and self._session.task.rank == 0:
-            self._session.task.log.warning("step %d: the tool %s", step, errors[0])
         if config.beta or self._distills:
             found["kl"] = float(kl_t.sum()) / len(batch)
-        if step in (1, self.num_steps) or step % config.samples_every_steps == 0:
+        if self._is_recorded(step):
             shown = zip(samples[:_NUM_SHOWN], batch, strict=False)
             found["samples"] = [
                 {"prompt": s.question, "answer": s.text, "reward": e.reward} for s, e in shown

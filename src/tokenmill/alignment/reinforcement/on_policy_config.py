@@ -16,6 +16,7 @@ from tokenmill.alignment.reinforcement.rewards import (
     check_rewards,
     inputs_of,
     models_of,
+    name_terms,
 )
 from tokenmill.alignment.reinforcement.sampling import can_sample, check_sampling
 from tokenmill.errors import ConfigError
@@ -159,6 +160,7 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
         if self.dynamic_sampling:
             self._check_dynamic_sampling()
         self._check_loss()
+        name_terms(self.rewards)
 
     def _check_loss(self) -> None:
         if self.method != "grpo":

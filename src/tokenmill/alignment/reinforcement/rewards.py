@@ -40,6 +40,7 @@ from tokenmill.tokens.prompts import conversation_ids, prompt_ids
 from tokenmill.tokens.special import CONFIG_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.parallel_model import evaluation_mode
+from tokenmill.values import added
 
 __all__ = [
     "MODEL_INPUT",
@@ -116,6 +117,8 @@ class ModelReward:
     """The score of the job's input ``reward_model``."""
 
     kind: Literal["model"] = "model"
+    name: str = added("")
+    """Its name in metrics and reports; by default that of its function or checker, or else its kind."""
     weight: float = 1.0
     """Factor in the sum of rewards."""
 
@@ -125,6 +128,8 @@ class LengthReward:
     """-1 for an answer that does not end by itself; else 0, or less the further it is from a length."""
 
     kind: Literal["length"] = "length"
+    name: str = added("")
+    """Its name in metrics and reports; by default that of its function or checker, or else its kind."""
     weight: float = 1.0
     """Factor in the sum of rewards."""
     target_tokens: int = 0
@@ -141,6 +146,8 @@ class FunctionReward:
     """A custom function, called as TRL calls it: ``f(prompts, completions, completion_ids, **columns)``."""
 
     kind: Literal["function"] = "function"
+    name: str = added("")
+    """Its name in metrics and reports; by default that of its function or checker, or else its kind."""
     weight: float = 1.0
     """Factor in the sum of rewards."""
     function: str
@@ -172,6 +179,8 @@ class CheckerReward:
     """1 if a checker of ``evaluation`` accepts what follows the reasoning, else 0."""
 
     kind: Literal["checker"] = "checker"
+    name: str = added("")
+    """Its name in metrics and reports; by default that of its function or checker, or else its kind."""
     weight: float = 1.0
     """Factor in the sum of rewards."""
     checker: str = "number"
@@ -237,6 +246,8 @@ class JudgeReward:
     """The rating of a served model, from 0 to 1."""
 
     kind: Literal["judge"] = "judge"
+    name: str = added("")
+    """Its name in metrics and reports; by default that of its function or checker, or else its kind."""
     weight: float = 1.0
     """Factor in the sum of rewards."""
     endpoint: EndpointConfig
@@ -272,6 +283,28 @@ def check_rewards(rewards: Sequence[Reward], environment: EnvironmentConfig | No
         )
 
 
+def name_terms(rewards: Sequence[Reward]) -> list[str]:
+    """Return a different name for each reward; raises ConfigError if one is unfit for a tracker's metric."""
+    names = ["environment"]
+    for reward in rewards:
+        if not re.fullmatch(r"[\w.-]{0,60}", reward.name):
+            raise ConfigError(
+                "the name of a reward is unfit for a metric",
+                where="rewards",
+                expected="at most 60 letters, digits and _ . -",
+                got=repr(reward.name),
+            )
+        first: str = reward.kind
+        if isinstance(reward, FunctionReward):
+            first = reward.function.rpartition(".")[2]
+        elif isinstance(reward, CheckerReward):
+            first = reward.checker
+        first = reward.name or first
+        candidates = [first, *(f"{first}_{number}" for number in range(2, len(names) + 2))]
+        names.append(next(each for each in candidates if each not in names))
+    return names[1:]
+
+
 class Rewards:
     """Scores answers on all ranks together.
 
@@ -281,6 +314,7 @@ class Rewards:
 
     Attributes:
         counts: problems of the answers of the last call, by name.
+        terms: their scores under each term, before its weight, by the metric ``reward/NAME``.
     """
 
     def __init__(self, rewards: Sequence[Reward], session: Session) -> None:
@@ -289,13 +323,14 @@ class Rewards:
             if isinstance(reward, CheckerReward) and reward.checker == "python":
                 Sandbox(reward.sandbox).find_isolation()  # refuses before anything is sampled
         self.counts = Counter[str]()
+        self.terms: dict[str, Scores] = {}
         pieces = session.task.inputs(TOKENIZER_INPUT)
         self._reader = load_tokenizer(pieces, where=TOKENIZER_INPUT) if pieces else None
         session = replace(session, tokenizer=self._reader or session.tokenizer)
         self._model = session.model(Role(head="reward"), MODEL_INPUT) if inputs_of(rewards) else None
 
     def __call__(self, examples: Sequence[Example]) -> tuple[Tensor, dict[str, float]]:
-        """Rewards [prompts, answers] in float64, and the mean of each term."""
+        """Rewards [prompts, answers] in float64, and each term's mean, by its place and by its name."""
         samples = samples_of(examples, self._session.tokenizer)
         self.counts = Counter(name for each in samples for name in each.problems)
         found = {
@@ -306,11 +341,13 @@ class Rewards:
             1.0,
             [each.episode.score if each.episode else None for each in samples],
         )
+        names = [f"reward/{name}" for name in (*name_terms(self._rewards), "environment")]
+        self.terms = {name: scores for name, (_, scores) in zip(names, found.values(), strict=True)}
         terms, means = [], {}
-        for name, (weight, scores) in found.items():
+        for name, (key, (weight, scores)) in zip(names, found.items(), strict=True):
             terms.append([None if score is None else weight * score for score in scores])
             if known := [score for score in scores if score is not None and math.isfinite(score)]:
-                means[name] = sum(known) / len(known)
+                means[key] = means[name] = sum(known) / len(known)
         totals = [
             sum([term for term in own if term is not None] or [math.nan]) for own in zip(*terms, strict=True)
         ]

@@ -14,6 +14,7 @@ from tokenmill.operations.curves.labels import (
     PRETRAINING_LOSS_UNIT,
     base_metric,
     find_title,
+    place_heldout,
 )
 from tokenmill.telemetry import Report
 
@@ -70,13 +71,13 @@ def figures_so_far(curves: Curves) -> list[dict[str, Any]]:
     report = Report()
     for chart in choose_charts(curves.metrics):
         is_heldout = chart.metric.startswith(HELDOUT_PREFIX)
-        if not chart.is_main or (is_heldout and base_metric(chart.metric) in curves.metrics):
+        if not chart.is_main or (is_heldout and place_heldout(chart.metric)[0] in curves.metrics):
             continue
         lines = {"held out" if is_heldout else "training": line_points(curves, chart.metric)}
         for metric in curves.metrics:
-            group, _, name = metric.partition("/")
-            if group == HELDOUT_PREFIX + chart.metric:
-                lines[f"held out: {name}" if name else "held out"] = line_points(curves, metric)
+            trained, label = place_heldout(metric)
+            if metric.startswith(HELDOUT_PREFIX) and trained == chart.metric:
+                lines[label] = line_points(curves, metric)
         if drawn := {label: line for label, line in lines.items() if line}:
             report.series(chart.title, x_label="step", y_label=find_unit(curves, chart.metric), lines=drawn)
     return report.figures

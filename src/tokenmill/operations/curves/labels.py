@@ -6,6 +6,8 @@ from dataclasses import dataclass
 __all__: list[str] = []
 
 HELDOUT_PREFIX = "heldout_"
+TERM_PREFIX = "reward/"
+"""The name of a term of the reward follows it."""
 PRETRAINING_LOSS_UNIT = "nats per token"
 """The unit of an alignment's loss depends on its method."""
 
@@ -30,6 +32,9 @@ METHOD_LABELS: Mapping[str, MetricLabel] = {
     "entropy": MetricLabel("Entropy", "nats per token", "Entropy, nats a token"),
     "length": MetricLabel("Answer length", "tokens", "Tokens of an answer"),
     "tool_calls": MetricLabel("Tool calls", "calls per answer", "Tool calls of an answer"),
+    "tool_error_share": MetricLabel("Episodes with an error of a tool", "share of episodes"),
+    "reward_std": MetricLabel("Deviation of the rewards", "standard deviation"),
+    "frac_reward_zero_std": MetricLabel("Groups with equal rewards", "share of prompts"),
     "sampling_rounds": MetricLabel(
         "Dynamic sampling", "batches per step", "Batches that dynamic sampling drew"
     ),
@@ -63,6 +68,19 @@ def base_metric(metric: str) -> str:
     'loss'
     """
     return metric.partition("/")[0].removeprefix(HELDOUT_PREFIX)
+
+
+def place_heldout(metric: str) -> tuple[str, str]:
+    """Return the metric in whose chart a held-out one is drawn, and the label of its line.
+
+    >>> place_heldout("heldout_loss/code"), place_heldout("heldout_reward/polite")
+    (('loss', 'held out: code'), ('reward/polite', 'held out'))
+    """
+    trained = metric.removeprefix(HELDOUT_PREFIX)
+    base, _, name = trained.partition("/")
+    if not name or trained.startswith(TERM_PREFIX):
+        return trained, "held out"
+    return base, f"held out: {name}"
 
 
 def find_title(metric: str) -> str:

@@ -18,6 +18,7 @@ _NUM_COLOURS = 8
 _SWITCHES = {"logx": "log x", "logy": "log y", "all": "all metrics"}
 _HELP = "Drag to zoom, and double-click to zoom out."
 _SAMPLES_HELP = "Click a point to see the samples of its step."
+_EPISODES_HELP = "Click a point to see the best and the worst episode near its step."
 
 
 def render(runs: Sequence[OpenRun], query: Query) -> list[Html]:
@@ -26,14 +27,20 @@ def render(runs: Sequence[OpenRun], query: Query) -> list[Html]:
     parts = [section("Curves", note("No training has begun its steps."))]
     if choice.trainings:
         has_samples = any(training.has_samples for training in choice.trainings)
+        has_episodes = any(training.has_episodes for training in choice.trainings)
+        hints = [_HELP]
+        if has_samples:
+            hints.append(_SAMPLES_HELP)
+        if has_episodes:
+            hints.append(_EPISODES_HELP)
         parts = [
             _legend(choice, query),
-            _controls(has_samples=has_samples),
+            _controls(has_samples=has_samples or has_episodes),
             tag(
                 "section",
                 tag("div", id="chart-notes"),
                 tag("div", id="charts", data_job=choice.origin),
-                note(f"{_HELP} {_SAMPLES_HELP}" if has_samples else _HELP),
+                note(" ".join(hints)),
             ),
             tag("div", id="samples"),
         ]

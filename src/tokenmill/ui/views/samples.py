@@ -16,6 +16,7 @@ from tokenmill.html.markup import Html, join, link, note, section, tag
 from tokenmill.ui.catalog import RunCatalog
 from tokenmill.ui.query import Query
 from tokenmill.ui.trainings import choose_trainings
+from tokenmill.ui.views.episodes import render_episodes
 
 __all__: list[str] = []
 
@@ -32,6 +33,8 @@ def render_samples(catalog: RunCatalog, query: Query, allowed_modules: Sequence[
     """Return a page of the samples of the query's ``step``, in the training that ``of`` names."""
     trainings = {each.label: each for each in choose_trainings(catalog.runs(query), query).trainings}
     training = trainings[query.choice("of", trainings)]
+    if training.has_episodes:
+        return render_episodes(training, query)
     step = query.count("step")
     page = query.count("page")
     words = ["samples", training.run.url, str(step), f"--job={training.job}"]

@@ -1,0 +1,37 @@
+"""The best and the worst episode of a step of a reinforcement learning."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from tokenmill.executors.gangs.episode_files import list_episode_steps, read_episodes
+from tokenmill.html.markup import Html, join, link, note, section, tag
+from tokenmill.ui.query import Query
+from tokenmill.ui.trainings import ShownTraining
+
+__all__: list[str] = []
+
+
+def render_episodes(training: ShownTraining, query: Query) -> Html:
+    """Return the episodes of the recorded step that is nearest to the query's ``step``."""
+    url = training.run.now.folder(training.job).url
+    wanted = query.count("step")
+    close = link("Close", query.address(step="", of=""))
+    steps = list_episode_steps(url)
+    if not steps:
+        remark = note("This training has recorded no episodes.")
+        return section(f"Episodes of {training.label}", tag("div.controls", close), remark)
+    step = min(steps, key=lambda each: abs(each - wanted))
+    place = steps.index(step)
+    earlier = [link(f"← step {each:,}", query.address(step=each)) for each in steps[:place][-1:]]
+    later = [link(f"step {each:,} →", query.address(step=each)) for each in steps[place + 1 :][:1]]
+    return section(
+        f"Episodes of step {step:,} of {training.label}",
+        tag("div.controls", *earlier, *later, close),
+        "" if step == wanted else note(f"Step {wanted:,} has none; this is the nearest that was recorded."),
+        *map(_render_episode, training.run.redactor.value(read_episodes(url, step))),
+    )
+
+
+def _render_episode(episode: Mapping[str, Any]) -> Html:
+    turns = (join(tag("h4", turn["role"]), tag("blockquote", turn["text"])) for turn in episode["turns"])
+    return tag("article.item", tag("h3", episode["title"]), note(episode["note"]), *turns)

@@ -1,0 +1,100 @@
+"""A training shows why it worked or not: terms by name, groups without signal, errors, and whole episodes."""
+
+import json
+import math
+from types import SimpleNamespace
+
+import pytest
+import torch
+from lib.alignment_jobs import METHODS, VOWELS, Ladder, metrics_of, run_task, task_of
+
+from tokenmill.alignment.reinforcement.diagnosis import ScoredBatch, describe_rewards, list_turns
+from tokenmill.alignment.reinforcement.episodes import Episode
+from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
+from tokenmill.alignment.reinforcement.rewards import RewardSample, name_terms
+from tokenmill.errors import ConfigError, FormatError
+from tokenmill.executors.gangs.episode_files import list_episode_steps, read_episodes, write_episodes
+from tokenmill.ui.query import Query
+from tokenmill.ui.views.episodes import render_episodes
+from tokenmill.values import build, plain
+
+SCRIPT = "<script>window.ran=1</script>"
+
+
+def test_a_training_shows_its_terms_errors_and_episodes(small, tmp_path, monkeypatch):
+    def up(self):
+        """Climb."""
+        raise OSError(SCRIPT)
+
+    monkeypatch.setattr(Ladder, "up", up)
+    monkeypatch.setattr(
+        "lib.alignment_jobs.vowels", lambda completions, **_: [len(each) for each in completions]
+    )
+    config = METHODS["environment"][2] | {"batch_size": 8, "num_steps": 1, "heldout_examples": 4}
+    config |= {"rewards": [VOWELS | {"weight": 2}, {"kind": "length", "name": "brief"}]}
+    task = task_of(tmp_path, small["caller"])
+    [record] = metrics_of(run_task("on_policy", config, task))
+    for values, prefix in ((record, ""), (record, "heldout_"), (record["before"], "heldout_")):
+        vowels, brief, height = (values[f"{prefix}reward/{n}"] for n in ("vowels", "brief", "environment"))
+        assert values[f"{prefix}reward"] == pytest.approx(2 * vowels + brief + height)
+    assert record["reward_0_function"] == record["reward/vowels"]
+    [error] = record["tool_errors"]
+    assert error["count"] == pytest.approx(record["tool_error_share"] * 8 * record["sampling_rounds"])
+
+    figures = {each["title"].removesuffix(tmp_path.name): each for each in task.report.figures}
+    assert "reward/brief" in [row[0] for row in figures["Training of "]["rows"]]
+    assert "held-out reward/vowels" in [row[0] for row in figures["Before and after "]["rows"]]
+    [[warning]] = figures["Warnings of the tools of "]["rows"]
+    assert warning == f"In {error['count']} episodes, first in step 1: up raised OSError('{SCRIPT}')"
+    best, worst = figures["Episodes of step 1"]["items"]
+    rewards = [float(each["note"].split(",")[0].split()[1]) for each in (best, worst)]
+    assert rewards[0] > record["reward"] > rewards[1]
+    assert "[call of up]\n{}\n\n[result of up]\n" in best["text"]
+
+    run = SimpleNamespace(now=SimpleNamespace(folder=lambda _: SimpleNamespace(url=task.job_url)))
+    run.redactor = SimpleNamespace(value=lambda value: value)
+    page = str(render_episodes(SimpleNamespace(run=run, job="a", label="a"), Query([("step", "7")])))
+    assert "Episodes of step 1 of a" in page
+    assert "&lt;script&gt;" in page
+    assert "<script" not in page
+
+
+def test_terms_get_different_names_and_keep_their_identities():
+    rewards = [VOWELS, VOWELS, {"kind": "checker"}, {"kind": "length", "name": "environment"}]
+    config = build(OnPolicyConfig, {"rewards": rewards}, "config")
+    assert name_terms(config.rewards) == ["vowels", "vowels_2", "number", "environment_2"]
+    assert "name" not in plain(config.rewards[0])
+    with pytest.raises(ConfigError, match="unfit for a metric"):
+        build(OnPolicyConfig, {"rewards": [VOWELS | {"name": "a/b"}]}, "config")
+
+
+def test_groups_without_signal_are_counted_among_those_with_rewards():
+    tables = ([[1.0, 1.0], [0.0, 2.0]], [[1.0, 1.0], [math.nan, 5.0]])
+    found = describe_rewards([ScoredBatch([], torch.tensor(each), {}) for each in tables])
+    assert found == pytest.approx({"reward_std": 0.4**0.5, "frac_reward_zero_std": 2 / 3})
+
+
+@pytest.mark.parametrize("count", [1, 500])
+def test_long_episodes_lose_their_middle(count):
+    messages = [{"role": "tool", "content": "\ud800" + "x" * 100_000 + "end"}] * count
+    episode = Episode(prompt=[], messages=messages)
+    turns = list_turns(RewardSample({"prompt": "go"}, [1], "", is_finished=True, episode=episode))
+    assert len(turns) == min(count + 1, 101)
+    assert turns[0] == {"role": "prompt", "text": "go"}
+    assert "characters are left out" in turns[-1]["text"]
+    assert turns[-1]["text"].endswith("end")
+    assert 39_000 < len("".join(each["text"] for each in turns).encode()) < 46_000
+
+
+def test_the_format_of_episodes(tmp_path):
+    episodes = [{"title": "Best", "note": "reward 1", "turns": [{"role": "user", "text": "go"}]}]
+    assert list_episode_steps(str(tmp_path)) == []
+    for step in (10, 9):
+        write_episodes(str(tmp_path), step, episodes)
+    assert list_episode_steps(str(tmp_path)) == [9, 10]
+    path = tmp_path / "episodes/9.json"
+    assert json.loads(path.read_text()) == {"version": 1, "episodes": episodes}
+    for text, message in (("", "damaged"), ('{"version": 2, "episodes": []}', "unknown version")):
+        path.write_text(text)
+        with pytest.raises(FormatError, match=message):
+            read_episodes(str(tmp_path), 9)
