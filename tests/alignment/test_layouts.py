@@ -120,7 +120,7 @@ def same(expected, ranks):
         changes = [open_pieces(each["checkpoint"]).state.extra[CHANGE_KEY] for each in outputs]
         assert changes[0] == pytest.approx(changes[1], rel=1e-6)
     one, other = (metrics_of(each)[-1] for each in outputs)
-    for name in one.keys() - {"seconds", "peak_memory_bytes", "samples", "clipped"}:
+    for name in one.keys() - {"seconds", "peak_memory_bytes", "samples", "tool_errors", "clipped"}:
         assert other[name] == pytest.approx(one[name], abs=1e-10), name
 
 
@@ -130,6 +130,14 @@ def same(expected, ranks):
 )
 def test_gradients_equal_those_of_one_process(method, small, tmp_path):
     compare(method, small[METHODS[method][1]], tmp_path, LAYOUTS, microbatches=(1, 25))
+
+
+@pytest.mark.slow
+def test_a_loss_of_whole_answers_does_not_depend_on_the_layout(small, tmp_path, monkeypatch):
+    module, kind, own = METHODS["grpo"]
+    gspo = {"loss_type": "grpo", "importance_sampling_level": "sequence", "num_passes": 2}
+    monkeypatch.setitem(METHODS, "gspo", (module, kind, own | gspo))
+    compare("gspo", small[kind], tmp_path, [{}], microbatches=(1,))
 
 
 ZERO2, FSDP = {"sharding": "gradients"}, {"sharding": "parameters"}
