@@ -176,8 +176,8 @@ def test_an_episode_has_one_thread_and_the_process_one_loop(tokenizer, monkeypat
 @pytest.mark.parametrize("fault", ["none", "reset", "get_reward", "number", "sampler"])
 def test_every_environment_is_closed(tokenizer, monkeypatch, fault, num_threads):
     opened, closed = [], []
-    monkeypatch.setattr(Ladder, "__init__", lambda self: opened.append(self))
-    monkeypatch.setattr(Ladder, "close", lambda self: closed.append(self), raising=False)
+    monkeypatch.setattr(Ladder, "__init__", lambda self, *_: opened.append(self))
+    monkeypatch.setattr(Ladder, "close", lambda self, *_: closed.append(self), raising=False)
     if fault in ("reset", "get_reward"):
         monkeypatch.setattr(Ladder, fault, lambda self, **_: 1 / 0)
     if fault == "number":

@@ -2,7 +2,9 @@
 
 sampling or rollouts ─▶ rewards, judge ─▶ experience ─▶ on_policy; formulas: policy_gradients
 
-environments (tools and their schemas) ─▶ episodes (several turns) ─▶ sampling; calculator is an example
+environments (options, tools' schemas) ─▶ tool_episodes, or agent_episodes behind agent_server ─▶ episodes
+─▶ sampling; an episode runs in episode_pool, reaches custom code by calls, and leaves trajectories.
+calculator is an example
 
 vllm_sampler takes the place of the engine in the tasks of rollouts
 """
