@@ -9,10 +9,10 @@ from tokenmill.custom import Interface, blaming, name_of, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.values import ByName
 
-__all__ = ["Completion", "PolicyLoss"]
+__all__ = ["PolicySample", "PolicyLoss"]
 
 
-class Completion(NamedTuple):
+class PolicySample(NamedTuple):
     """A sampled answer as a custom loss reads it; T is the number of its sampled tokens."""
 
     logprobs: Tensor
@@ -29,7 +29,7 @@ class Completion(NamedTuple):
 class PolicyLoss(Protocol):
     """A custom policy loss: a frozen dataclass, whose fields are its options."""
 
-    def loss(self, completion: Completion) -> Tensor:
+    def loss(self, completion: PolicySample) -> Tensor:
         """Return the loss of each token, [T]. The trainer adds β KL, and averages over all tokens."""
 
 
@@ -37,7 +37,7 @@ POLICY_LOSS = Interface(what="policy loss", method="loss", parameters=("completi
 CustomPolicyLoss = Annotated[PolicyLoss, ByName(POLICY_LOSS.find)]
 
 
-def call_loss(loss: PolicyLoss, completion: Completion, during: str) -> Tensor:
+def call_loss(loss: PolicyLoss, completion: PolicySample, during: str) -> Tensor:
     """Call a custom loss; raises ConfigError if it fails, or returns anything but a number for each token."""
     # A loss that changes its arguments in place must not change those of the next pass.
     copy = completion._replace(
@@ -63,7 +63,7 @@ def probe_loss(loss: PolicyLoss) -> None:
     """Try a custom loss on a made-up answer; raises ConfigError if it fails, has no gradient or has state."""
     attributes = repr(vars(loss))
     logprobs_t = torch.linspace(-2, -1, 5, requires_grad=True)
-    completion = Completion(logprobs_t, torch.linspace(-2.1, -0.9, 5), torch.tensor(0.5), 4.0)
+    completion = PolicySample(logprobs_t, torch.linspace(-2.1, -0.9, 5), torch.tensor(0.5), 4.0)
     first, second = (call_loss(loss, completion, "in a trial on a made-up answer") for _ in range(2))
     if not first.requires_grad:
         what = "has no gradient"

@@ -1,4 +1,4 @@
-"""Why a step taught something or not: the spread of its rewards, errors of tools, and whole episodes."""
+"""The diagnosis of a step: the spread of its rewards, errors of tools, and whole episodes."""
 
 import json
 import math
@@ -92,11 +92,11 @@ def choose_episodes(batches: Sequence[ScoredBatch], tokenizer: Tokenizer) -> lis
 def _describe_outcome(sample: RewardSample, reward: float, terms: Mapping[str, float | None]) -> str:
     values = {"reward": reward, **terms}
     words = [
-        f"{name} {value:.3g}" if math.isfinite(value) else f"{name} unknown"
+        f"{name} {value:z.3g}" if math.isfinite(value) else f"{name} unknown"
         for name, value in values.items()
         if value is not None
     ]
-    words += [f"{count} times {name}" for name, count in Counter(sample.problems).items()]
+    words += [f"{name} × {count}" for name, count in Counter(sample.problems).items()]
     if not sample.is_finished:
         words.append("cut off")
     return ", ".join(words)

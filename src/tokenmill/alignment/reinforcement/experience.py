@@ -11,7 +11,7 @@ from torch import Tensor
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.model import Terms
 from tokenmill.alignment.reinforcement import policy_gradients as formulas
-from tokenmill.alignment.reinforcement.custom_losses import Completion, call_loss
+from tokenmill.alignment.reinforcement.custom_losses import PolicySample, call_loss
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 
 __all__: list[str] = []
@@ -112,7 +112,7 @@ def policy_loss(
             own, is_clipped = _token_losses(config, logprobs, log_ratio, advantage, clips)
             terms["clipped"] = is_clipped.sum() / num_tokens
         else:
-            completion = Completion(logprobs, old, advantage, num_tokens / num_answers)
+            completion = PolicySample(logprobs, old, advantage, num_tokens / num_answers)
             own = call_loss(config.loss_type, completion, f"on an answer of {len(logprobs)} tokens")
         if config.method == "grpo":
             reference = _sent(batch[number].reference, logprobs)

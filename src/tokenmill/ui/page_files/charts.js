@@ -192,7 +192,7 @@ async function drawChart(figure, heldout, trainings, address) {
   }
   // An invisible point at each end of the training gives all charts the same range.
   const ends = trainings.flatMap((each) => [0, -1].map((n) => each.lines.loss?.x.at(n) / plot.axis.unit));
-  if (!isFirst) traces.push({ x: ends, y: ends.map(() => 0), yaxis: "y2", mode: "none", hoverinfo: "skip" });
+  if (!isFirst) traces.push({ x: ends, y: ends.map(() => 0), yaxis: "y2", mode: "none", hoverinfo: "skip", showlegend: false });
   const named = new Map(traces.filter((trace) => trace.name).map((trace) => [trace.name, trace]));
   named.forEach((trace) => (trace.showlegend = true));
   const isSmall = traces[0].y.every((y) => y < 1); // 5e-4 is more usual than 500µ
