@@ -229,6 +229,7 @@ def test_plan_without_a_cluster_says_what_it_assumes(world, tmp_path, monkeypatc
         (["--executor", "slrm"], ["unknown executor 'slrm'", "did you mean 'slurm'"]),
         (["--executor", "slurm"], ["the slurm executor needs a site"]),
         (["--executor", "slurm", "--site", "locl_cluster"], ["unknown site", "'local_cluster'"]),
+        (["--executor", "slurm", "--site", "mine"], ["tokenmill site mine --probe", "--site example"]),
         (["--executor", "local", "--site", "example"], ["no option --site", "expected: --executor slurm"]),
         (["--executor", "local", "--workers", "2"], ["no option --workers", "--executor processes or mpi"]),
         (["--executor", "local", "--detach"], ["only the slurm executor, or another that queues"]),

@@ -100,6 +100,11 @@ def start_time(pid: int) -> str:
     return fields[19] if len(fields) > 19 and fields[0] not in "ZX" else ""
 
 
+def is_main_thread() -> bool:
+    """Return whether this thread may set signal handlers, and replace the streams of the process."""
+    return threading.current_thread() is threading.main_thread()
+
+
 def end_with_parent(parent: int) -> None:
     """End this process when its parent ends.
 

@@ -1,6 +1,7 @@
 """``tokenmill evaluate MODEL``, and the section ``benchmarks`` of a recipe."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -61,7 +62,7 @@ def test_models_side_by_side() -> None:
     words += ["--max-new-tokens", 2, "--samples", 2]
     printed = evaluate(*words)
     lines = {line.split()[0]: line for line in printed.splitlines() if line}
-    assert lines["benchmark"].split()[4:] == ["step", "notes", "same", "notes"]
+    assert lines["benchmark"].split()[4:] == ["step", "notes", "on", "step", "same", "notes", "on", "same"]
     assert lines["piqa"].count("±") == lines["mean"].count("±") == 2
     assert "8 truncated" in printed
     assert "pass at 2" in lines["gsm8k"]
@@ -212,8 +213,8 @@ def test_a_recipe_scores_its_model_before_and_after() -> None:
         "jobs.evaluate-after.config.max_heldout_documents=1",
     ]
     done = invoke("run", "sft", "--run-dir", "sft", "--executor", "local", *(f"--set={s}" for s in settings))
-    head = done.stdout.partition("Scores by benchmark\n")[2].splitlines()[0].split()
-    assert [word for word in head if word != "notes"][-2:] == ["before", "after"]
+    head = done.stdout.partition("Scores by benchmark\n")[2].splitlines()[0]
+    assert re.sub(r"notes on \w+", "", head).split()[-2:] == ["before", "after"]
     assert "Multiple choice" not in done.stdout
     plan = json.loads(evaluate("sft", "--tasks", "piqa", "--chat", "--dry-run", "--json"))
     assert [job["name"] for job in plan["jobs"]] == ["evaluate-sft", "results-sft", "leaderboard"]

@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 
 from tokenmill import checkpoint
 from tokenmill.cli import app
+from tokenmill.inference.quantization import kept_answers
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.tokens.tokenizer import train
@@ -79,7 +80,18 @@ def test_rounding_is_measured_against_the_training(made, tmp_path):
     )
     printed = invoke("export", made / "full", tmp_path / "b", "--format", "gguf", "--dtype", "q8_0")
     assert "warning: Rounding to q8_0" in printed
-    assert printed.endswith("--dtype=float32")
+    assert (
+        f"--dtype=float32 to compare them on your test rows: tokenmill evaluate tuned={made}/full" in printed
+    )
+
+
+def test_rounding_is_no_warning_if_the_answers_survive(made, tmp_path, monkeypatch):
+    kept = kept_answers.KeptAnswers("All are kept.", are_all_kept=True)
+    monkeypatch.setattr(kept_answers, "describe_kept_answers", lambda *_: kept)
+    printed = invoke("export", made / "full", tmp_path / "b", "--format", "ollama", "--dtype", "q8_0")
+    assert "All are kept. Rounding to q8_0" in printed
+    assert "may be lost" not in printed
+    assert printed.endswith(f"--tasks FILE next: ollama create NAME -f {tmp_path}/b/Modelfile")
 
 
 def test_the_recipe_warns_too(made, tmp_path):

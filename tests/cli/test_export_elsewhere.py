@@ -166,7 +166,10 @@ def test_the_answers_of_a_quantized_file_are_counted(tuned, tmp_path):
     sampled = {"prompt": "… cat", "expected": cut, "before": "x", "after": cut}
     kept = sampled | {"prompt_ids": ids}
     undone = kept | {"expected": "x", "before": cut, "after": "x"}
-    said = describe_kept_answers(f"{tmp_path}/a.gguf", TUNING | {"examples": [kept, kept, undone, sampled]})
+    path = f"{tmp_path}/a.gguf"
+    assert describe_kept_answers(path, TUNING | {"examples": [kept]}).are_all_kept
+    said, are_all_kept = describe_kept_answers(path, TUNING | {"examples": [kept, kept, undone, sampled]})
+    assert not are_all_kept
     assert "answers 2 word for word as the fine-tuned model did, 1 as before the fine-tuning, and 0" in said
     assert "2 of the expected answers, the fine-tuned model 3." in said
 

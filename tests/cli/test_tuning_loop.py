@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
+import openpyxl
 import pytest
 import torch
 from lib.alignment_jobs import ROWS, write_model, write_rows
@@ -16,6 +17,7 @@ from typer.testing import CliRunner
 from tokenmill import checkpoint, recipes
 from tokenmill.alignment.prepare import PLAIN_TEMPLATE
 from tokenmill.api.saved_command import describe_command
+from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.api.tuning.threads import choose_threads, count_free_cores, with_threads
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
@@ -232,3 +234,30 @@ def test_the_best_step_ranks_a_sweep_and_gc_removes_its_copy():
     assert list(Path("runs/a/jobs").glob("*/progress/best-*/*"))
     assert "not removed" not in invoke("gc", "runs/a")
     assert not list(Path("runs/a/jobs").glob("*/progress/best-*/*"))
+
+
+def test_an_evaluation_warns_of_trained_rows_and_its_import_is_released():
+    book = openpyxl.Workbook()
+    for title in ("Train", "Test"):
+        sheet = book.create_sheet(title)
+        for row in [("prompt", "completion"), *((each["prompt"], each["chosen"]) for each in ROWS)]:
+            sheet.append(row)
+    book.save("rows.xlsx")
+    tune("a", "inputs.conversations=rows.xlsx", "jobs.examples.config.reader.sheet=Train")
+    assert not describe_trained_tasks("runs/a", ["rows.xlsx", "rows.jsonl", "piqa"], "Test")
+    invoke("export", "runs/a", "out", "--format", "ollama")
+    words = ["evaluate", "runs/a", "out", "--tasks", "rows.xlsx", "--sheet", "Train", "--limit", 2]
+    words += ["--max-new-tokens", 1, "--shards", 1, "--executor", "local"]
+    said = invoke(*words)
+    assert "rows.xlsx, sheet Train, first 2 items" in said
+    assert (
+        said.count("was trained on") == said.count("a: it was trained on the sheet Train of rows.xlsx") == 1
+    )
+    assert "0.0 to 65.8" in said
+    run = "runs/a-out-rows_xlsx-Train"
+    assert f"tokenmill gc {run} --release" in invoke("gc", run)
+    assert "import-model-out.checkpoint" in invoke("gc", run, "--release")
+    assert "--release" not in invoke("gc", run)
+    assert "0.0 to 65.8" in invoke(*words)
+    Path(folders_of("runs/a")["sft"].at("manifest.json")).unlink()
+    assert "superseded" not in invoke("gc", "runs/a", "--superseded", "--dry-run")

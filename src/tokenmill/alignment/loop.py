@@ -112,8 +112,9 @@ class Offline:
 
     def _report_choice(self) -> None:
         config, count = self._config, len(self._train)
+        heldout = f", and {len(self._heldout):,} held out" if len(self._heldout) else ""
         text = (
-            f"{count:,} examples: batch_size {config.batch_size}, "
+            f"{count:,} examples{heldout}: batch_size {config.batch_size}, "
             f"num_epochs {config.num_epochs if not config.num_steps else 'not used'}, "
             f"{self.num_steps:,} steps, learning_rate {config.learning_rate:g}"
         )

@@ -6,11 +6,9 @@
 import contextlib
 import os
 import shlex
-import signal
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from types import FrameType
 from typing import Annotated
 
 import typer
@@ -39,7 +37,6 @@ from tokenmill.api.options import (
     DetachOption,
     DetailsOption,
     Output,
-    is_main_thread,
     stdout_to_stderr,
 )
 from tokenmill.api.placement import PlacementOptions, make_executor, save_placement, site_of
@@ -51,6 +48,7 @@ from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import ConfigError, FixScope, JobError, StorageError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.capabilities import CountsNodes, FreezesCode, HasSite
+from tokenmill.executors.backends.stopping import interruptible
 from tokenmill.executors.backends.torchrun import TorchrunExecutor
 from tokenmill.executors.control.controller import check_kind, hand_over, leave_gate
 from tokenmill.executors.control.driver import run_recipe
@@ -419,7 +417,7 @@ def _drive_and_report(
     ranks = work.executor if isinstance(work.executor, TorchrunExecutor) else contextlib.nullcontext()
     silent = output.quiet or output.json
     try:
-        with _interruptible(), ranks, stdout_to_stderr(), progress(silent=silent) as display:
+        with interruptible(), ranks, stdout_to_stderr(), progress(silent=silent) as display:
             run_recipe(
                 work.recipe,
                 run_dir,
@@ -443,24 +441,6 @@ def _drive_and_report(
             notifier.count_warnings()
             if work.shows_results or error is not None:
                 _show_results(run_dir, final, page, error, output, details=work.details)
-
-
-@contextlib.contextmanager
-def _interruptible() -> Iterator[None]:
-    """Let Ctrl-C and ``cancel`` stop the driver; only the main thread gets signals."""
-    signals = [signal.SIGTERM] + [signal.SIGINT] * (signal.getsignal(signal.SIGINT) != signal.SIG_IGN)
-    old_handlers = {number: signal.signal(number, _on_interrupt) for number in signals if is_main_thread()}
-    try:
-        yield
-    finally:
-        for number, handler in old_handlers.items():
-            signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: it was set in C
-
-
-def _on_interrupt(number: int, frame: FrameType | None) -> None:
-    """Acknowledge Ctrl-C or ``cancel`` at once, since tasks take some seconds to stop."""
-    os.write(2, b"stopping: tasks end, and what they have done stays\n")  # print is not reentrant
-    signal.default_int_handler(number, frame)
 
 
 def _show_results(

@@ -13,6 +13,7 @@ from tokenmill.api.evaluation_results import ranked_models
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import ControllerOption, DetachOption, DetailsOption, Output, SetOption
 from tokenmill.api.placement import PlacementOptions
+from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.api.used_weights import choose_run_dir, print_origin
 from tokenmill.config import Override, Place, Values, parse_overrides, parse_yaml, unknown
 from tokenmill.errors import ConfigError, InputError
@@ -208,7 +209,19 @@ def score_models(
     )
     work = RecipeRun(recipe=loaded, run_dir=run_dir, retry_failed=True, shows_results=False)
     start_run(work, manner, placement, telling, output)
-    return Evaluation(run_dir=run_dir) if options.dry_run else _show(run_dir, origins, output)
+    if options.dry_run:
+        return Evaluation(run_dir=run_dir)
+    return _show(run_dir, origins, _warn_of_trained_rows(stored, section), output)
+
+
+def _warn_of_trained_rows(places: Mapping[str, str], section: Mapping[str, Any]) -> list[str]:
+    runs = {name: place if _is_run(place) else place.rpartition(":")[0] for name, place in places.items()}
+    return [
+        f"{name}: {text}"
+        for name, run in runs.items()
+        if run and _is_run(run)
+        for text in describe_trained_tasks(run, section["tasks"], section["sheet"])
+    ]
 
 
 def name_models(models: Sequence[str]) -> dict[str, str]:
@@ -236,7 +249,7 @@ def name_models(models: Sequence[str]) -> dict[str, str]:
 def default_run_dir(places: Mapping[str, str], section: Mapping[str, Any]) -> str:
     """Return a folder that is named after the models and the benchmarks."""
     tasks = [name.rpartition("/")[2] for name in section["tasks"]]
-    words = [*places, *filter(None, [section["suite"]]), *tasks]
+    words = [*places, *filter(None, [section["suite"]]), *tasks, *filter(None, [section.get("sheet")])]
     return f"runs/{'-'.join(map(job_name, words))[:200]}"
 
 
@@ -366,7 +379,9 @@ def _last(run: str, port: str, fix: str) -> str:
     return f"{run}:{found[-1]}"
 
 
-def _show(run_dir: str, origins: Mapping[str, WeightsOrigin], output: Output) -> Evaluation:
+def _show(
+    run_dir: str, origins: Mapping[str, WeightsOrigin], of_rows: Sequence[str], output: Output
+) -> Evaluation:
     folder = folders_of(storage.absolute(run_dir))[RANKING_JOB]
     if (manifest := folder.manifest()) is None:
         print("submitted; the same command prints the table when the jobs are complete", file=sys.stderr)
@@ -376,12 +391,14 @@ def _show(run_dir: str, origins: Mapping[str, WeightsOrigin], output: Output) ->
     [written] = [one["path"] for one in manifest["outputs"] if one["name"].endswith(".html")]
     storage.write_atomic(storage.absolute(page), storage.read_bytes(folder.at(written)))
     warnings = [f"{name}: {origin.warning}" for name, origin in origins.items() if origin.warning]
-    warnings += scorecard.warnings_of(results, "command")
+    warnings += [*of_rows, *scorecard.warnings_of(results, "command")]
 
     def text() -> None:
         print(f"\n{folder.job.config['title']}: scores in percent, with standard errors\n")
         print_table(*scorecard.table_of(results))
         print()
+        for note in scorecard.describe_extremes(results):
+            print_wrapped(f"note: {note}")
         for warning in warnings:
             print_wrapped(f"warning: {warning}")
         print(f"page: {page}")

@@ -12,7 +12,7 @@ import torch
 
 from tokenmill.api.arguments import PathLike, build_options, check_keywords, path_text
 from tokenmill.api.model_options import ModelLoadOptions, TextOptions
-from tokenmill.api.options import is_main_thread, output_of_function
+from tokenmill.api.options import output_of_function
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.scoring import encode_choices, windows
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
@@ -22,6 +22,7 @@ from tokenmill.inference.generation.detokenise import TextStream
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.ranks.lockstep import LeadingBatcher
 from tokenmill.inference.requests import Ids, ScoreRequest
+from tokenmill.system import is_main_thread
 from tokenmill.tokens.chat.messages import Chat, Message
 from tokenmill.tokens.chat.parsing import reply_parser
 from tokenmill.tokens.prompts import Conversation

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import sys
-import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Any
@@ -12,6 +11,7 @@ import typer
 
 from tokenmill.executors.secrets.streams import data_stream, filtered_streams, unfiltered
 from tokenmill.html.units import escape_controls
+from tokenmill.system import is_main_thread
 
 __all__: list[str] = []
 
@@ -94,11 +94,6 @@ def output_of_function(*, quiet: bool) -> Output:
 def print_warning(text: str) -> None:
     """Print a line on stderr."""
     print(text, file=sys.stderr)
-
-
-def is_main_thread() -> bool:
-    """Return whether this thread may set signal handlers, and replace the streams of the process."""
-    return threading.current_thread() is threading.main_thread()
 
 
 def stdout_to_stderr() -> contextlib.AbstractContextManager[object]:

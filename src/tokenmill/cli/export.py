@@ -100,32 +100,39 @@ def export(
         else:
             done, num_bytes = _store(write, url, is_file=is_file)
     lines = [f"{source} -> {folder}: {kind}, {done.dtype}, {num_bytes / 1e6:,.1f} MB"]
-    lines += _advise(done, kind, folder)
     warnings = _list_warnings(done)
+    lines += [*_list_notes(done), *warnings, *_advise(done, kind, model, folder)]
     value = {"source": source, "url": url, "format": kind, "num_bytes": num_bytes, **asdict(done)}
-    output.show(value, lambda: print("\n".join(lines + warnings)), quiet=url)
+    output.show(value, lambda: print("\n".join(lines)), quiet=url)
     if output.quiet and warnings:
         typer.echo("\n".join(warnings), err=True)
 
 
-def _advise(done: "ExportedModel", kind: str, folder: str) -> list[str]:
-    """Return the lines that say how to use an export, and what its answers are worth."""
+def _advise(done: "ExportedModel", kind: str, model: str, folder: str) -> list[str]:
+    """Return the lines that say how to check and use an export."""
     lines = []
+    if done.loses_training and storage.is_local(folder):
+        models = shlex.join([f"tuned={model}", f"exported={folder}"])
+        lines.append(f"to compare them on your test rows: tokenmill evaluate {models} --tasks FILE")
     if kind == "ollama" and storage.is_local(folder):
         lines.append(f"next: ollama create NAME -f {shlex.quote(storage.join(folder, 'Modelfile'))}")
     elif kind == "gguf":
         lines.append(
             "For Ollama, which does not read this file's chat template, export with --format ollama."
         )
-    if done.kept_answers:
-        lines.append(done.kept_answers)
-    if done.note and not done.loses_training:
-        lines.append(done.note)
     return lines
 
 
+def _is_at_risk(done: "ExportedModel") -> bool:
+    return done.loses_training and not done.keeps_all_answers
+
+
+def _list_notes(done: "ExportedModel") -> list[str]:
+    return list(filter(None, [done.kept_answers, "" if _is_at_risk(done) else done.note]))
+
+
 def _list_warnings(done: "ExportedModel") -> list[str]:
-    texts = [*done.warnings, done.note] if done.loses_training else done.warnings
+    texts = [*done.warnings, done.note] if _is_at_risk(done) else done.warnings
     return [f"warning: {text}" for text in texts]
 
 
@@ -296,7 +303,9 @@ def _convert(
         if done.dtype not in PACKED + K_QUANTS:
             return done
         kept = describe_kept_answers(storage.join(folder, gguf_name), tuning)
-        return replace(done, kept_answers=kept)
+        if kept.are_all_kept and done.loses_training:
+            done = replace(done, note=f"{done.describe_rounding()} These answers have survived that.")
+        return replace(done, kept_answers=kept.text, keeps_all_answers=kept.are_all_kept)
     refuse_adapter(source, model)
     urls = [storage.join(source, name) for name in names] or parts_of(source)
     pieces = [

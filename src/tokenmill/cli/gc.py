@@ -1,5 +1,6 @@
 """``tokenmill gc``."""
 
+import contextlib
 import os
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
@@ -47,6 +48,8 @@ class _Request:
     """The imports and superseded jobs that go; a file with several names is freed with the last."""
     kept: disk.DiskMeter = field(default_factory=disk.DiskMeter)
     """The superseded jobs that stay for lack of the option."""
+    releasable: disk.DiskMeter = field(default_factory=disk.DiskMeter)
+    """The imports that stay for lack of the option."""
 
 
 @command
@@ -111,6 +114,10 @@ def _collect_run(run_dir: str, request: _Request) -> dict[str, Any]:
     executor = make_idle_executor(load_placement(run_dir, request.placement))
     # First, since under a full quota it makes room for the archives.
     released = _release(run_dir, run["recipe"], request) if request.release else []
+    if not request.release:
+        with contextlib.suppress(TokenmillError, OSError):  # it is only a hint; --release reports the error
+            for status in disk.stat_free_imports(run_dir, request.read):
+                request.releasable.add(status)
     orphans = collect(run_dir, executor, dry_run=dry_run)
     counts = {f"{each.job}.{each.port}": (each.num_files, each.num_bytes) for each in released}
     counts |= totals(orphans)
@@ -164,7 +171,8 @@ def _collect_superseded(run_dir: str, request: _Request, executor: Executor) -> 
             print_warning(f"warning: --superseded removes nothing on an object store: {run_dir}")
         return []
     folders = disk.find_superseded(run_dir, request.read)
-    if request.superseded and not all(has_manifest(each.url) for each in folders_of(run_dir).values()):
+    is_complete = all(has_manifest(each.url) for each in folders_of(run_dir).values())
+    if request.superseded and not is_complete and disk.list_earlier_jobs(run_dir):
         print_warning(f"warning: the superseded results of {run_dir} stay until the run is complete")
     if request.superseded and folders and not request.dry_run:
         confirm_run(run_dir)
@@ -208,6 +216,9 @@ def _print_results(
     elif earlier:
         fix = f"tokenmill gc {shlex.quote(run_dir)} --superseded"
         print(f"superseded results take {size}; to delete them for good: {fix}")
+    if num_bytes := request.releasable.total().freed_bytes:
+        fix = f"tokenmill gc {shlex.quote(run_dir)} --release"
+        print(f"imported models take {units.size(num_bytes)}, and can be imported again; to free that: {fix}")
     for folder, use in caches.items():
         print(f"cache, which gc leaves alone: {use.describe()} in {folder}")
 

@@ -43,6 +43,23 @@ def interval(estimate: Estimate, confidence: float = 0.95) -> tuple[float, float
     return estimate.value - margin, estimate.value + margin
 
 
+def extreme_interval(
+    estimate: Estimate, num_items: float, confidence: float = 0.95
+) -> tuple[float, float] | None:
+    """Wilson's score interval of a share of 0 or 1, whose standard error is 0; None for any other.
+
+    The example is from Newcombe, "Two-sided confidence intervals for the single proportion", 1998.
+
+    >>> [round(end, 4) for end in extreme_interval(Estimate(value=0.0, stderr=0.0), 20)]
+    [0.0, 0.1611]
+    """
+    if estimate.value not in (0, 1) or estimate.stderr or not num_items or not 0 < confidence < 1:
+        return None
+    squared = NormalDist().inv_cdf((1 + confidence) / 2) ** 2
+    width = squared / (num_items + squared)
+    return (1 - width, 1.0) if estimate.value else (0.0, width)
+
+
 def t_critical_value(confidence: float, freedom: int) -> float:
     """Two-sided critical value of Student's t with ``freedom`` >= 1 degrees of freedom.
 

@@ -1,5 +1,6 @@
 """YAML files that are given by path or by name: recipes, sites, hardware."""
 
+import shlex
 from pathlib import Path
 
 from tokenmill import config, storage
@@ -23,7 +24,13 @@ def find(what: str, name: str, folder: str) -> str:
     for parent in _folders(folder):
         if (parent / f"{name}.yaml").is_file():
             return str(parent / f"{name}.yaml")
-    raise config.unknown(what, name, named_files(folder), " and ".join(map(str, _folders(folder))))
+    error = config.unknown(what, name, named_files(folder), " and ".join(map(str, _folders(folder))))
+    if what != "site" or error.fix:
+        raise error
+    fix = (
+        f"on your cluster: tokenmill site {shlex.quote(name)} --probe; without one: --site example --dry-run"
+    )
+    raise ConfigError(error.what, where=error.where, expected=error.expected, fix=fix)
 
 
 def is_path(name: str) -> bool:

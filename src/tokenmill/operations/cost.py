@@ -310,7 +310,9 @@ class _Tally:
             whole = copy.deepcopy(self)
             for record in dead:
                 lost = record["outcome"] == "lost"
-                whole.add({**record, "seconds": whole.last_seconds(record)} if lost else record)
+                # The driver records the time of a rank that it kills.
+                seconds = whole.last_seconds(record) or record.get("killed_after_seconds", 0.0)
+                whole.add({**record, "seconds": seconds} if lost else record)
             return whole.usage(resources, prices, running)
         outcomes, spans, now_seconds = self._outcomes.copy(), dict(self._spans), 0.0
         weights = self._weights | {_key(record): record.get("weight", 1) for record in running}

@@ -67,6 +67,12 @@ def print_views(views: Sequence[JobView], *, has_reasons: bool = True) -> None:
         notes = [message, time_left_label(view) if status.state == "running" else ""]
         if any(notes):
             print(f"{status.name}: {', '.join(filter(None, notes))}")
+        training = view.training
+        if status.state == "stopped" and training and training.step > training.checkpoint_step:
+            saved = training.checkpoint_step
+            start = f"from its checkpoint of step {saved:,}" if saved else "from the beginning"
+            lost = counted(training.step - saved, "step")
+            print(f"{status.name}: it has lost {lost} that it had not saved, and continues {start}")
 
 
 def print_completion(views: Sequence[JobView]) -> None:

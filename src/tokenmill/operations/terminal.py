@@ -140,7 +140,9 @@ def board(views: Sequence[JobView], queue: Mapping[str, str], width: int = 120) 
             if state not in _QUIET
         ]
         messages += [
-            Text.assemble((f"{status.name}  ", "bold"), (text, "dim"), no_wrap=True) for text in texts if text
+            Text.assemble((f"{status.name}  ", "bold"), (text, "dim"), no_wrap=True, overflow="ellipsis")
+            for text in texts
+            if text
         ]
     usage = total([view.usage for view in views])
     totals = [

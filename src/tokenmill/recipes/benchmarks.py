@@ -322,6 +322,7 @@ class Benchmarking:
     def _ranking_job(self, results: Mapping[str, Mapping[str, str]]) -> dict[str, Any]:
         options = self._options
         title = " and ".join(filter(None, [options.suite, ", ".join(options.tasks)]))
+        title += f", sheet {options.sheet}" if options.sheet else ""
         title += f" without {', '.join(options.skip)}" if options.skip else ""
         title += f", first {options.limit:,} items" if options.limit else ""
         fixes = "command" if self._place.source == COMMAND else "section"

@@ -76,3 +76,18 @@ def test_the_likely_encoding_of_a_saved_sheet_is_named(tmp_path, text, encoding)
     account = Account()
     read(tmp_path / "a.csv", account)
     assert list(account.other_encodings.values()) == [encoding]
+
+
+def test_a_merged_cell_counts_in_each_of_its_rows(tmp_path):
+    book = openpyxl.Workbook()
+    rows = [["A title"], [], ["text", "system", "topic"], [], ["a", "S", "x"], ["b"], ["c", None, "y"], []]
+    for row in [*rows, ["d", None, "z"], ["e", "#REF!"], ["f"]]:
+        book.active.append(row)
+    for cells in ("A1:C2", "A3:A4", "B3:B4", "C3:C4", "B5:B8", "C5:C6", "B10:B11"):
+        book.active.merge_cells(cells)
+    book.save(tmp_path / "a.xlsx")
+    account = Account()
+    documents = read(tmp_path / "a.xlsx", account)
+    found = [(each.text, each.metadata.get("system") or "", each.metadata["topic"]) for each in documents]
+    assert found == [("a", "S", "x"), ("b", "S", "x"), ("c", "S", "y"), ("d", "", "z")]
+    assert account.broken == {"cell": 2}

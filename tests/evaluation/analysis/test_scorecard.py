@@ -55,3 +55,22 @@ def test_subtasks_of_one_item_give_an_error_by_their_spread() -> None:
     group = {"members": list(tasks), "metrics": {}, "score": {"value": 0.5, "stderr": None}}
     [row] = scorecard.rows_of({"m": scorecard.joined([{"tasks": tasks, "groups": {"mmlu": group}}])})
     assert row.scores["m"].stderr == 0.5
+
+
+def test_a_share_of_0_or_1_is_not_certain() -> None:
+    """Newcombe (1998) gives 0 to 0.1611 for 0 of 20."""
+
+    def results(num_items):
+        tasks = {
+            name: task({"exact_match": 0}, num_items=num_items)
+            | {"metrics": {"exact_match": {"value": value, "stderr": 0.0}}}
+            for name, value in (("before", 0.0), ("after", 1.0))
+        }
+        return {name: {"tasks": {"drills": one}, "groups": {}} for name, one in tasks.items()}
+
+    config = LeaderboardConfig()
+    board = board_of(results(20), config)
+    assert [[round(end, 4) for end in entry.limits] for entry in board] == [[0.8389, 1], [0, 0.1611]]
+    assert [(entry.first, entry.last) for entry in board] == [(1, 1), (2, 2)]
+    assert "before, drills: 0.0 to 16.1; after, drills: 83.9 to 100.0" in page(board, config, results(20))
+    assert [(entry.first, entry.last) for entry in board_of(results(3), config)] == [(1, 2), (1, 2)]

@@ -90,7 +90,7 @@ def list_general_examples(tokenizer: Tokenizer, max_tokens: int) -> list[Example
 
 
 def swap_questions(examples: Sequence[Example]) -> list[Example]:
-    """Return every answer behind another row's question of about the same length; none if that cannot be.
+    """Return every answer after another row's question of about the same length; none if that cannot be.
 
     No example becomes longer than the longest one, so a question may lose its beginning.
 

@@ -29,7 +29,7 @@ class Probes:
     general: Scores | None = None
     """The loss of the general texts."""
     swapped: Scores | None = None
-    """The loss of the held-out answers behind other rows' questions."""
+    """The loss of the held-out answers after other rows' questions."""
     answers: list[dict[str, Any]] = field(default_factory=list)
     """As ``Scores.answers``; a greedy one also has the ``prompt_ids`` that it follows."""
     remark: str = ""
@@ -173,7 +173,7 @@ def _describe_dependence(evidence: TuningEvidence) -> str:
     old, new = evidence.first.swapped, evidence.final.swapped
     if old is None or new is None or (now := compare(new, own[1])) is None:
         return "A lower loss may come from format and style alone."
-    figures = f"their loss is {now.before:.3g} behind other rows' questions, {now.after:.3g} behind their own"
+    figures = f"their loss is {now.before:.3g} after other rows' questions, {now.after:.3g} after their own"
     if now.direction <= 0:
         return f"The gain may be format and style alone: the question does not clearly matter ({figures})."
     growth = compare(_subtract(own[0], old), _subtract(own[1], new))
@@ -186,7 +186,7 @@ def _describe_dependence(evidence: TuningEvidence) -> str:
 
 
 def _subtract(own: Scores, swapped: Scores) -> Scores:
-    """Return each answer's loss behind its own question, less that behind another one."""
+    """Return each answer's loss after its own question, less that after another one."""
     pairs = zip(own.values["loss"], swapped.values["loss"], strict=True)
     gaps = [None if one is None or other is None else one - other for one, other in pairs]
     return Scores(values={"loss": gaps}, metric="loss", weights=own.weights, questions=own.questions)

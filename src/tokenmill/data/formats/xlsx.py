@@ -4,13 +4,15 @@ import contextlib
 import csv
 import datetime
 import io
+import math
 import re
 import warnings
 import zipfile
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
+from xml.parsers import expat
 
 from tokenmill.data.document import Document
 from tokenmill.data.formats.csv import read_csv
@@ -25,6 +27,14 @@ _DAMAGE = (zipfile.BadZipFile, zlib.error, EOFError, LookupError, SyntaxError, T
 """openpyxl has no error of its own for a damaged workbook."""
 _ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f])_")
 """Excel's spelling of a control character, such as a carriage return, which openpyxl leaves as it is."""
+
+
+class _Range(NamedTuple):
+    """Merged cells: their columns as a slice, and their last row, counted from 1."""
+
+    start: int
+    stop: int | None
+    last_row: float
 
 
 def read_xlsx(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
@@ -46,7 +56,7 @@ def read_xlsx(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
             # They are about styles, drawings and other parts that hold no cells.
             warnings.filterwarnings("ignore", category=UserWarning, module="openpyxl")
             csv.writer(text, lineterminator="\n").writerows(_pad_rows(list(_read_rows(content, source))))
-    except _DAMAGE as error:
+    except (*_DAMAGE, expat.ExpatError) as error:
         raise InputError(
             "a workbook cannot be read",
             where=source.piece.url,
@@ -69,13 +79,59 @@ def _read_rows(content: bytes, source: ReadContext) -> Iterator[list[str]]:
         for sheet in (*values.worksheets, *formulas.worksheets):
             sheet.reset_dimensions()  # some programs record too few rows
         name = _choose_sheet(formulas, source)
-        for cells, written in zip(values[name].rows, formulas[name].rows, strict=True) if name else ():
-            problems = filter(None, map(_find_problem, cells, written))
+        if not name:
+            return
+        merged = _read_merged_ranges(values[name])
+        rows = zip(values[name].rows, formulas[name].rows, strict=True)
+        for pairs in _fill_merged((list(zip(*row, strict=False)) for row in rows), merged):
+            problems = filter(None, (_find_problem(*pair) for pair in pairs))
             if problem := next(problems, None):
                 source.fault("cell", f"sheet {name}", problem)
                 yield []
             else:
-                yield [_as_text(cell) for cell in cells]
+                yield [_as_text(cell) for cell, _ in pairs]
+
+
+def _read_merged_ranges(sheet: Any) -> dict[int, list[_Range]]:
+    """Return the merged ranges by their first row. In read-only mode, openpyxl does not read them."""
+    parse_range = optional("openpyxl.utils", "Excel files", "data").range_boundaries
+    ranges: dict[int, list[_Range]] = {}
+
+    def on_element(name: str, attributes: dict[str, str]) -> None:
+        if name.rpartition(":")[2] == "mergeCell":
+            left, top, right, bottom = parse_range(attributes["ref"])
+            ranges.setdefault(top or 1, []).append(_Range((left or 1) - 1, right, bottom or math.inf))
+
+    parser = expat.ParserCreate()
+    parser.StartElementHandler = on_element
+    with sheet._get_source() as file:
+        parser.ParseFile(file)
+    return ranges
+
+
+def _fill_merged(
+    rows: Iterable[Sequence[Any]], ranges: Mapping[int, Sequence[_Range]]
+) -> Iterator[list[Any]]:
+    """Yield rows in which a merged cell is repeated down its first column.
+
+    It is not repeated sideways or in rows without a value of their own, or a title would become an example.
+    A cell is a pair here: as it was computed, and as it was written.
+    """
+    empty = (optional("openpyxl.cell.read_only", "Excel files", "data").EMPTY_CELL,) * 2
+    shown: list[tuple[_Range, Any]] = []
+    for number, row in enumerate(rows, 1):
+        cells = list(row)
+        shown = [(each, cell) for each, cell in shown if number <= each.last_row]
+        for each, _ in shown:  # a file may keep values that the merged cell hides
+            cells[each.start : each.stop] = [empty] * len(cells[each.start : each.stop])
+        has_value = any(written.value is not None for _, written in cells)
+        for each, cell in shown if has_value else ():
+            cells += [empty] * (each.start + 1 - len(cells))
+            cells[each.start] = cell
+        for each in ranges.get(number, ()):
+            cells[each.start + 1 : each.stop] = [empty] * len(cells[each.start + 1 : each.stop])
+            shown += [(each, cell) for cell in cells[each.start : each.start + 1]]
+        yield cells
 
 
 def _pad_rows(rows: Sequence[list[str]]) -> Iterator[list[str]]:

@@ -20,7 +20,7 @@ from tokenmill.evaluation.analysis import scorecard
 from tokenmill.evaluation.analysis.scorecard import benchmarks_of, percent, primary_score
 from tokenmill.evaluation.analysis.signal import check_comparable
 from tokenmill.evaluation.metrics import Estimate, mean_of
-from tokenmill.evaluation.uncertainty import interval
+from tokenmill.evaluation.uncertainty import extreme_interval, interval
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.html.markup import Html, join, tag
@@ -101,6 +101,8 @@ class LeaderboardEntry:
     mean: Estimate
     """Mean over the benchmarks that all models have."""
     scores: Scores
+    limits: tuple[float, float] | None = None
+    """Confidence interval of the mean; None: it follows from the standard error."""
 
 
 @role("leaderboard")
@@ -172,7 +174,11 @@ def board_of(results: Mapping[str, Mapping[str, Any]], config: LeaderboardConfig
     """
     check_comparable(list(results.values()))
     scores = {name: scores_of(result, config.metric) for name, result in results.items()}
-    return rank_models(scores, config, None if config.metric else scorecard.centered_means(results))
+    means = None if config.metric else scorecard.centered_means(results)
+    counts = {
+        row.benchmark: row.num_items for row in scorecard.rows_of(results) if row.is_share and row.num_items
+    }
+    return rank_models(scores, config, means, None if means else counts)
 
 
 def plain(board: Iterable[LeaderboardEntry]) -> list[dict[str, Any]]:
@@ -223,9 +229,14 @@ def scores_of(result: Mapping[str, Any], metric: str = "") -> dict[str, Estimate
 
 
 def rank_models(
-    scores: Mapping[str, Scores], config: LeaderboardConfig, means: Scores | None = None
+    scores: Mapping[str, Scores],
+    config: LeaderboardConfig,
+    means: Scores | None = None,
+    num_items: Mapping[str, int] | None = None,
 ) -> list[LeaderboardEntry]:
     """Leaderboard from scores, best first; ``means``, by model, replace the plain means.
+
+    With ``num_items`` of the benchmarks that are shares, a mean of 0 or 1 gets Wilson's interval.
 
     Raises:
         ConfigError: no result has the metric.
@@ -239,7 +250,10 @@ def rank_models(
     if not shared:
         raise InputError("the models share no benchmark", where="models", got=", ".join(scores))
     means = means or {name: mean_of([row[benchmark] for benchmark in shared]) for name, row in scores.items()}
-    limits = {name: interval(mean, config.confidence) or (mean.value,) * 2 for name, mean in means.items()}
+    count = 0.0
+    if num_items and num_items.keys() >= set(shared):  # one benchmark of this size is as precise as the mean
+        count = len(shared) ** 2 / sum(1 / num_items[name] for name in shared)
+    limits = {name: _find_limits(mean, count, config.confidence) for name, mean in means.items()}
     board = [
         LeaderboardEntry(
             name=name,
@@ -247,10 +261,16 @@ def rank_models(
             last=len(scores) - sum(high < limits[name][0] for _, high in limits.values()),
             mean=means[name],
             scores=row,
+            limits=limits[name],
         )
         for name, row in scores.items()
     ]
     return sorted(board, key=lambda entry: (-entry.mean.value, entry.name))
+
+
+def _find_limits(mean: Estimate, num_items: float, confidence: float) -> tuple[float, float]:
+    ends = extreme_interval(mean, num_items, confidence) or interval(mean, confidence)
+    return ends or (mean.value, mean.value)
 
 
 def page(
@@ -259,7 +279,7 @@ def page(
     """The HTML page; with the models' results it has their scorecard too."""
     benchmarks = sorted({name for entry in board for name in entry.scores})
     heads = ["place", "model", "mean", "", *(name.replace("_", " ") for name in benchmarks)]
-    limits = [interval(entry.mean, config.confidence) or (entry.mean.value,) * 2 for entry in board]
+    limits = [entry.limits or _find_limits(entry.mean, 0, config.confidence) for entry in board]
     ends = (min((low for low, _ in limits), default=0), max((high for _, high in limits), default=0))
     rows = (
         _row(entry, benchmarks, _whisker(entry.mean.value, limit, ends))

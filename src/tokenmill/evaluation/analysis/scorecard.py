@@ -9,6 +9,7 @@ from tokenmill.evaluation.analysis.signal import LOWER_IS_BETTER
 from tokenmill.evaluation.grading.diagnosis import counts_of
 from tokenmill.evaluation.metrics import Estimate, mean, mean_of
 from tokenmill.evaluation.tasks.items import REWARD
+from tokenmill.evaluation.uncertainty import extreme_interval
 from tokenmill.html.markup import Html, join, tag
 from tokenmill.html.page import card, table
 from tokenmill.html.units import counted, with_error
@@ -53,6 +54,7 @@ _OPTIONS = {
     ", or endpoint.api=completions for a served model": ("", ""),
 }
 """Option of a job -> that of the section, and that of the command."""
+_MAX_EXTREMES = 8
 _PASS_AT = re.compile(r"pass(?:_at_|@)(\d+).*")
 _DEFAULT_METRIC = "accuracy_per_character"
 """Primary metric of custom tasks that name none."""
@@ -239,7 +241,9 @@ def table_of(models: Models) -> tuple[list[str], list[list[str]]]:
     ]
     for model in models:
         columns.append((model, [_cell(row, model) for row in rows]))
-        columns.append(("notes", [row.counts.get(model, "") for row in rows]))
+        columns.append(
+            (f"notes on {model}" if len(models) > 1 else "notes", [row.counts.get(model, "") for row in rows])
+        )
     shown = [(head, cells) for head, cells in columns if any(cells)]
     return [head for head, _ in shown], [[cells[index] for _, cells in shown] for index in range(len(rows))]
 
@@ -251,6 +255,20 @@ def _cell(row: ScorecardRow, model: str) -> str:
         value = f"{score.value:.4g}" if score.stderr is None else with_error(score.value, score.stderr)
         return f"{value} (not in percent)"
     return percent(score) if row.is_share else f"{score.value:.4g} (lower is better)"
+
+
+def describe_extremes(models: Models) -> list[str]:
+    """Return a note with the intervals of the scores of 0 and 100 %, which look certain, if any."""
+    parts = []
+    for row in rows_of(models):
+        for model, score in row.scores.items() if row.is_share else ():
+            if ends := extreme_interval(score, row.num_items or 0):
+                label = f"{model}, {row.benchmark}" if len(models) > 1 else row.benchmark
+                parts.append(f"{label}: {100 * ends[0]:.1f} to {100 * ends[1]:.1f}")
+    if len(parts) > _MAX_EXTREMES:
+        parts[_MAX_EXTREMES:] = [f"and {len(parts) - _MAX_EXTREMES} more"]
+    start = "A score of 0 or 100 is not certain, though its standard error is 0. 95 % intervals (Wilson): "
+    return [start + "; ".join(parts)] if parts else []
 
 
 def plain(models: Models) -> list[dict[str, Any]]:
@@ -280,4 +298,5 @@ def warnings_of(models: Models, fixes: Fixes = "job") -> list[str]:
 def section(models: Models, fixes: Fixes = "job") -> Html:
     """The table and the warnings as a section of a page."""
     notes = join(*(tag("p", f"Warning: {text}") for text in warnings_of(models, fixes)))
-    return card(TITLE, join(table(*table_of(models)), notes))
+    extremes = (tag("p.quiet", text) for text in describe_extremes(models))
+    return card(TITLE, join(table(*table_of(models)), *extremes, notes))

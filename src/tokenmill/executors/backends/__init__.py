@@ -7,7 +7,7 @@ mpi/        as the ranks of an MPI world
 slurm/      as SLURM jobs
 
 capabilities has the protocols that a back end may follow beyond that interface, and queues leads other code
-to a scheduler's queue.
+to a scheduler's queue. stopping gives a training on this machine the time to save.
 """
 
 __all__: list[str] = []

@@ -1,10 +1,12 @@
 """Tasks inside the driver's own process, one after the other: for debugging and for small runs."""
 
+import signal
 import time
 
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.backends.gpus import GpuPool
-from tokenmill.executors.backends.processes import end_failed_gang, end_processes, has_failed, start_tasks
+from tokenmill.executors.backends.processes import end_failed_gang, has_failed, start_tasks, stop_tasks
+from tokenmill.executors.backends.stopping import record_killed, saving_on_signals
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import BlockingExecutor, Launch, record_intent
 from tokenmill.executors.stop import Stop
@@ -28,8 +30,21 @@ class LocalExecutor(BlockingExecutor):
         if launch.folder.job.layout == "gang" and launch.num_tasks > 1:
             _run_ranks(launch)
         else:
-            install_secrets(launch.folder, streams=False)
-            work(launch.folder, TaskPosition(launch=launch.token, in_driver=True), Stop())
+            _run_here(launch)
+
+
+def _run_here(launch: Launch) -> None:
+    """Work in this process; after Ctrl-C a training saves first."""
+    install_secrets(launch.folder, streams=False)
+    stop = Stop()
+    try:
+        with saving_on_signals(launch.folder, launch.token, stop, (signal.SIGINT, signal.SIGTERM)):
+            work(launch.folder, TaskPosition(launch=launch.token, in_driver=True), stop)
+    except KeyboardInterrupt:
+        record_killed(launch)
+        raise
+    if stop.requested():
+        raise KeyboardInterrupt
 
 
 def _run_ranks(launch: Launch) -> None:
@@ -41,4 +56,4 @@ def _run_ranks(launch: Launch) -> None:
                 end_failed_gang(launch, processes)
             time.sleep(LocalExecutor.poll_seconds)
     finally:
-        end_processes(processes)
+        stop_tasks([(launch, processes)])

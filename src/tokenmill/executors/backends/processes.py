@@ -5,6 +5,7 @@ safe, since only the first commit of a shard counts.
 """
 
 import contextlib
+import functools
 import multiprocessing
 import os
 import signal
@@ -19,6 +20,7 @@ from tokenmill.errors import TokenmillError
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.backends.gpus import GpuIds, GpuPool
 from tokenmill.executors.backends.main_module import start_process
+from tokenmill.executors.backends.stopping import record_killed, wait_for_stop
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.ledger import JobFolder
@@ -119,8 +121,9 @@ class ProcessesExecutor:
     def cancel(self, launches: Sequence[Launch]) -> None:
         """End the processes of launches that this driver started."""
         self.nudge(launches)
-        for launch in launches:
-            end_processes(self._started.pop(launch.token, []))
+        stop_tasks(
+            [(each, self._started.pop(each.token)) for each in launches if each.token in self._started]
+        )
 
     def preview(self, launch: Launch) -> list[str]:
         """Nothing: no script is needed."""
@@ -196,6 +199,31 @@ def end_failed_gang(launch: Launch, processes: Sequence[BaseProcess]) -> None:
         if code and record["outcome"] == "running":
             words = signal.strsignal(-code) if code < 0 else f"exit code {code}"
             launch.folder.write_attempt({**record, "exit": words})
+
+
+def stop_tasks(started: Sequence[tuple[Launch, Sequence[BaseProcess]]]) -> None:
+    """Ask the processes of launches to stop, and kill those that do not; Ctrl-C kills them at once."""
+    everyone = [process for _, processes in started for process in processes]
+    deadline = time.monotonic() + _GRACE_SECONDS
+    try:
+        for process in everyone:
+            process.terminate()
+        for launch, processes in started:
+            wait_for_stop(launch, functools.partial(_is_working, launch, processes), deadline)
+    finally:
+        for process in everyone:
+            process.kill()
+        for process in everyone:
+            process.join()
+        for launch, processes in started:
+            if has_failed(processes):
+                record_killed(launch)
+
+
+def _is_working(launch: Launch, processes: Sequence[BaseProcess]) -> bool:
+    if launch.folder.job.layout == "gang" and has_failed(processes):  # the other ranks cannot save
+        end_processes(processes, grace_seconds=_LOST_SECONDS)
+    return any(process.is_alive() for process in processes)
 
 
 def end_processes(processes: Sequence[BaseProcess], grace_seconds: float = _GRACE_SECONDS) -> None:

@@ -21,6 +21,7 @@ from tokenmill.environment import variable
 from tokenmill.errors import GangError, WorldError
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.backends.gpus import visible_gpus, warn_of_shortage
+from tokenmill.executors.backends.stopping import SAVE_SECONDS, saving_on_signals
 from tokenmill.executors.gangs.roll_call import START_SECONDS
 from tokenmill.executors.launch import BlockingExecutor, Launch, record_intent
 from tokenmill.executors.ledger import JobFolder
@@ -40,7 +41,7 @@ __all__ = ["TorchrunExecutor", "serve_if_rank"]
 
 _POLL_SECONDS = 0.1
 _HELLO_SECONDS = 1.0
-_SAVE_SECONDS = 600.0
+_OWN_LIMIT = "torchrun itself kills it after its --shutdown-timeout, by default 30 s"
 _FOLDER = "torchrun"
 
 
@@ -54,7 +55,7 @@ def _stop_on_signals() -> Stop:
 def _save_and_end() -> None:
     """End a rank whose torchrun is gone, with time to save: by default USR1 kills torchrun itself."""
     os.kill(os.getpid(), signal.SIGTERM)
-    time.sleep(_SAVE_SECONDS)
+    time.sleep(SAVE_SECONDS)
     os._exit(EXIT_FAILED)
 
 
@@ -118,11 +119,12 @@ class TorchrunExecutor(BlockingExecutor):
         stop = _stop_on_signals()
         try:
             install_secrets(launch.folder, streams=False)
-            if ranks == 1:
-                work(launch.folder, TaskPosition(launch=launch.token, in_driver=True), stop)
-            else:
+            position = TaskPosition(launch=launch.token, in_driver=True)
+            if ranks != 1:
                 self._order({"job": launch.folder.url, "launch": launch.token})
-                work(launch.folder, _position(launch.token, self._rank), stop)
+                position = _position(launch.token, self._rank)
+            with saving_on_signals(launch.folder, launch.token, stop, (signal.SIGINT,), _OWN_LIMIT):
+                work(launch.folder, position, stop)
         finally:
             signal.signal(signal.SIGTERM, before)
         if stop.requested():
@@ -204,7 +206,8 @@ def serve(run_url: str, mine: TorchrunRank) -> int:
             break
         folder = JobFolder(order["job"])
         install_secrets(folder, streams=False)
-        work(folder, _position(order["launch"], mine), stop)  # rank 0 handles the outcome
+        with saving_on_signals(folder, order["launch"], stop, (signal.SIGINT,), advice=""):
+            work(folder, _position(order["launch"], mine), stop)  # rank 0 handles the outcome
         number += 1
     return EXIT_DONE
 

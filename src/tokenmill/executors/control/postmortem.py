@@ -148,7 +148,7 @@ def mark_lost(folder: JobFolder, record: Mapping[str, Any], reported: str) -> st
     own = None if folder.job.layout == "gang" else heartbeat
     kind = death_class(record, own, reported, folder.intent(record["launch"]))
     on_shard = heartbeat if heartbeat is not None and heartbeat["shard"] == record["shard"] else None
-    seconds = 0.0 if on_shard is None else on_shard["seconds"]
+    seconds = record.get("killed_after_seconds", 0.0) if on_shard is None else on_shard["seconds"]
     folder.write_attempt(as_lost({**record, "seconds": seconds}, kind))
     if folder.job.layout == "array" and is_queued(folder, record["launch"]):  # a gang reports its restart
         report_loss(folder, record["launch"], kind, record["host"])

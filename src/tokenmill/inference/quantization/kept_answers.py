@@ -1,7 +1,7 @@
 """A check of a quantized file by the held-out questions that its fine-tuning has recorded."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from tokenmill.errors import TokenmillError
 from tokenmill.inference.engine import EngineConfig
@@ -18,8 +18,16 @@ _CUT = "…"
 """Ends a recorded answer that was cut off."""
 
 
-def describe_kept_answers(url: str, tuning: Mapping[str, Any]) -> str:
-    """Answer the recorded questions greedily with a GGUF file, and return a sentence; none without questions.
+class KeptAnswers(NamedTuple):
+    """Result of the check."""
+
+    text: str
+    are_all_kept: bool = False
+    """Whether the fine-tuning has changed some of the answers, and the file repeats all of them."""
+
+
+def describe_kept_answers(url: str, tuning: Mapping[str, Any]) -> KeptAnswers:
+    """Answer the recorded questions greedily with a GGUF file, and describe that; no text without questions.
 
     Args:
         url: the file.
@@ -27,15 +35,15 @@ def describe_kept_answers(url: str, tuning: Mapping[str, Any]) -> str:
     """
     examples = [each for each in tuning.get("examples") or () if all(key in each for key in _KEYS)]
     if not examples and tuning.get("examples"):
-        return (
+        return KeptAnswers(
             "The file's answers were not checked: the training has recorded no prompts with greedy answers."
         )
     if not examples:
-        return ""
+        return KeptAnswers("")
     try:
         answers = _answer(url, examples)
     except TokenmillError as error:  # the file is good even if this machine cannot run it
-        return f"The file's answers were not checked: {error.what}."
+        return KeptAnswers(f"The file's answers were not checked: {error.what}.")
     pairs = list(zip(answers, examples, strict=True))
     num_same = sum(_is_same(answer, each["after"]) for answer, each in pairs)
     num_undone = sum(
@@ -50,7 +58,8 @@ def describe_kept_answers(url: str, tuning: Mapping[str, Any]) -> str:
     if num_learned := sum(_is_same(each["after"], each.get("expected")) for each in examples):
         num_right = sum(_is_same(answer, each.get("expected")) for answer, each in pairs)
         text += f" It gives {num_right} of the expected answers, the fine-tuned model {num_learned}."
-    return text
+    has_changed = any(each["after"] != each["before"] for each in examples)
+    return KeptAnswers(text, has_changed and num_same == len(pairs))
 
 
 def _answer(url: str, examples: Sequence[Mapping[str, Any]]) -> list[str]:

@@ -11,7 +11,7 @@ import itertools
 import os
 import re
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from tokenmill import storage
@@ -172,20 +172,44 @@ def _find_input_folders(run_url: str) -> set[str]:
 
 def with_released_imports(jobs: Iterable[Job], run_url: str, read: ReadResults) -> tuple[Job, ...]:
     """Return the jobs with the weights of those imports released that are no result and can be made again."""
+    free = _find_free_imports(run_url, read)
+    return tuple(
+        replace(job, release=(*job.release, "checkpoint")) if job.name in free else job for job in jobs
+    )
+
+
+def stat_free_imports(run_url: str, read: ReadResults) -> list[os.stat_result]:
+    """Return the status of the imported weights that ``--release`` would remove from a complete local run."""
+    folders = folders_of(run_url) if storage.is_local(run_url) else {}
+    if not folders or not all(has_manifest(folder.url) for folder in folders.values()):
+        return []
+    free = [name for name in _find_free_imports(run_url, read) if "checkpoint" not in folders[name].job.keep]
+    files = stat_imported_weights(run_url) if free else {}
+    return [status for name in free for status in files.get(f"{name}.checkpoint", ())]
+
+
+def _only_evaluates(folders: Collection[JobFolder]) -> bool:
+    """Return whether the jobs of a complete run are evaluations and their imports."""
+    if not all(has_manifest(folder.url) for folder in folders):
+        return False
+    others = [folder.job for folder in folders if not _is_import(folder.job)]
+    return bool(others) and all(job.entry.startswith("tokenmill.evaluation.") for job in others)
+
+
+def _find_free_imports(run_url: str, read: ReadResults) -> list[str]:
     folders = folders_of(run_url)
     models = [name for name, folder in folders.items() if _has_port(folder, "checkpoint")]
     # The last checkpoint is the run's model, and an unmerged adapter is of no use without its base.
-    imports = [name for name in models[:-1] if _is_import(folders[name].job)]
+    if models and not _only_evaluates(folders.values()):
+        models.pop()
+    imports = [name for name in models if _is_import(folders[name].job)]
     if not imports or read.folders is None:
-        return tuple(jobs)
+        return []
     needed = set(read.folders)
     for folder in folders.values():
         if _has_port(folder, "adapter") and not _has_port(folder, "checkpoint"):
             needed |= {_real(source.folder) for source in folder.sources.values() if source.folder}
-    free = [name for name in imports if _real(folders[name].url) not in needed and _has_source(folders[name])]
-    return tuple(
-        replace(job, release=(*job.release, "checkpoint")) if job.name in free else job for job in jobs
-    )
+    return [name for name in imports if _real(folders[name].url) not in needed and _has_source(folders[name])]
 
 
 def _has_port(folder: JobFolder, port: str) -> bool:
@@ -207,6 +231,12 @@ def _real(url: str) -> str:
     return os.path.realpath(storage.local_path(url)) if storage.is_local(url) else url
 
 
+def list_earlier_jobs(run_url: str) -> set[str]:
+    """Return the names of the job folders that are no part of a run as it is now."""
+    names = storage.list_names(storage.join(storage.absolute(run_url), "jobs"))
+    return set(names) - {folder.url.rpartition("/")[2] for folder in folders_of(run_url).values()}
+
+
 def find_superseded(run_url: str, read: ReadResults) -> list[JobFolder]:
     """Return the folders of a run's jobs with earlier options or inputs that nothing needs any more.
 
@@ -214,7 +244,7 @@ def find_superseded(run_url: str, read: ReadResults) -> list[JobFolder]:
     """
     current = folders_of(run_url).values()
     jobs_url = storage.join(storage.absolute(run_url), "jobs")
-    names = set(storage.list_names(jobs_url)) - {folder.url.rpartition("/")[2] for folder in current}
+    names = list_earlier_jobs(run_url)
     if not names or not all(has_manifest(folder.url) for folder in current) or read.folders is None:
         return []
     folders = [JobFolder(storage.join(jobs_url, name)) for name in sorted(names)]

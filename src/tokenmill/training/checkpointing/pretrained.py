@@ -151,6 +151,16 @@ class ExportedModel:
     """Kinds of conversations for which Ollama builds another prompt than the chat template does."""
     kept_answers: str = ""
     """Result of a quantized GGUF file on the held-out questions; only the command measures it."""
+    keeps_all_answers: bool = False
+    """Whether that file answers them all as the fine-tuned model did."""
+
+    def describe_rounding(self) -> str:
+        """Return ``rounding_share`` as a sentence."""
+        share = self.rounding_share or 0.0
+        size = f"{share:.0%} of" if share < 2 else f"{share:,.0f} times"
+        return (
+            f"Rounding to {self.dtype} changes the weights by {size} what the last fine-tuning changed them."
+        )
 
     @property
     def loses_training(self) -> bool:
@@ -455,9 +465,7 @@ def _with_rounding(done: ExportedModel, opened: Checkpoint, folder: str, option:
         if f"model.{name}" in opened.names
     )
     done = replace(done, rounding_share=math.hypot(*errors) / change)
-    share = done.rounding_share or 0.0
-    size = f"{share:.0%} of" if share < 2 else f"{share:,.0f} times"
-    note = f"Rounding to {done.dtype} changes the weights by {size} what the last fine-tuning changed them."
+    note = done.describe_rounding()
     if done.loses_training:
         note += (
             f" Part or all of what it taught may be lost: evaluate the export, or use {option}dtype=float32"

@@ -17,7 +17,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Sequence
-from functools import cached_property
+from functools import cached_property, partial
 
 from tokenmill import storage, system
 from tokenmill.errors import GangError, SubmissionError
@@ -32,6 +32,7 @@ from tokenmill.executors.backends.mpi.start import (
     start_command,
     start_fix,
 )
+from tokenmill.executors.backends.stopping import record_killed, wait_for_stop
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.planning.groups import find_trainer
@@ -41,6 +42,7 @@ from tokenmill.object_store.beneath import open_unless_link
 __all__ = ["MpiExecutor"]
 
 _GRACE_SECONDS = 10.0
+_KILL_SECONDS = 5.0
 
 
 class MpiExecutor:
@@ -145,9 +147,18 @@ class MpiExecutor:
 
     def cancel(self, launches: Sequence[Launch]) -> None:
         """End the worlds that this driver started."""
-        for launch in launches:
-            if launch.token in self._running:
-                _end(self._running.pop(launch.token)[1])
+        worlds = [self._running.pop(each.token)[:2] for each in launches if each.token in self._running]
+        deadline = time.monotonic() + _GRACE_SECONDS
+        try:
+            # mpiexec and srun hand USR1 to every rank; TERM would end ranks in the middle of a shard
+            for _, process in worlds:
+                process.send_signal(signal.SIGUSR1)
+            for launch, process in worlds:
+                wait_for_stop(launch, partial(_is_running, process), deadline)
+        finally:  # also after a second Ctrl-C
+            for launch, process in worlds:
+                _end(process)
+                record_killed(launch)
 
     def _end_all(self) -> None:
         self.cancel([launch for launch, _, _ in list(self._running.values())])
@@ -161,14 +172,17 @@ class MpiExecutor:
         return start_command(self.starter, launch.folder.job, launch.num_tasks, rank)
 
 
+def _is_running(process: subprocess.Popen[bytes]) -> bool:
+    return process.poll() is None
+
+
 def _end(process: subprocess.Popen[bytes]) -> None:
-    """Ask a world to stop, and kill it after a grace period."""
-    # mpiexec and srun hand USR1 to every rank; TERM would end ranks in the middle of a shard
-    for signum, seconds in ((signal.SIGUSR1, _GRACE_SECONDS), (signal.SIGTERM, 5.0), (signal.SIGKILL, 5.0)):
+    """End a world that has not stopped on request."""
+    for signum in (signal.SIGTERM, signal.SIGKILL):
         if process.poll() is None:
             process.send_signal(signum)
             with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(seconds)
+                process.wait(_KILL_SECONDS)
 
 
 def _reap(process: subprocess.Popen[bytes]) -> None:

@@ -1,0 +1,43 @@
+"""A warning for a model that is scored on the rows that it was trained on."""
+
+import os
+from collections.abc import Iterator, Sequence
+
+from tokenmill import storage
+from tokenmill.executors.inputs.listing import list_input
+from tokenmill.executors.run_state import folders_of
+
+__all__: list[str] = []
+
+_PREPARE = "tokenmill.alignment.prepare.run"
+
+
+def describe_trained_tasks(run: str, tasks: Sequence[str], sheet: str) -> list[str]:
+    """Return a warning for each of the ``tasks`` that is a local file, and sheet, of a run's examples."""
+    paths = {task: _real(task) for task in tasks if os.path.isfile(task)}
+    trained = list(_list_trained_files(run)) if paths else []
+    warnings = []
+    for task, path in paths.items():
+        sheets = {own for file, own in trained if file == path}
+        # Without a name, the only sheet with values is read.
+        if sheets and (not sheet or not sheets.isdisjoint({sheet, ""})):
+            rows = f"the sheet {sheet} of {task}" if sheet and task.lower().endswith(".xlsx") else task
+            warnings.append(
+                f"it was trained on {rows}, so its score says little about new questions. "
+                "Score rows that were kept apart: --tasks FILE, or --sheet NAME"
+            )
+    return warnings
+
+
+def _list_trained_files(run: str) -> Iterator[tuple[str, str]]:
+    """Yield the real path of each local file from which a run has made examples, and the sheet if named."""
+    for folder in folders_of(storage.absolute(run)).values():
+        if folder.manifest() is None or folder.job.entry != _PREPARE or "rows" not in folder.sources:
+            continue
+        sheet = folder.job.config.get("reader", {}).get("sheet", "")
+        for path in filter(storage.is_local, folder.sources["rows"].paths):
+            yield from ((_real(file.url), sheet) for file in list_input(path))
+
+
+def _real(path: str) -> str:
+    return os.path.realpath(storage.local_path(storage.absolute(path)))

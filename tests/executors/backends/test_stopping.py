@@ -1,0 +1,64 @@
+"""After Ctrl-C a training gets the time to save, and a hung one still ends."""
+
+import signal
+
+import pytest
+
+from tokenmill import storage
+from tokenmill.executors.backends import processes, stopping
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.backends.mpi import executor as mpi_executor
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.run_state import folders_of
+from tokenmill.operations.tables import print_views
+from tokenmill.operations.watch import Watcher
+
+
+def interrupt(run, executor, **config):
+    """Run the training until Ctrl-C; return the record of its attempt."""
+
+    def on_change(_):
+        if storage.list_names(folders_of(str(run))["train"].at("status")):
+            raise KeyboardInterrupt
+
+    job = Job(name="train", entry="slow_saver.train", config=config, layout="gang")
+    with pytest.raises(KeyboardInterrupt):
+        run_recipe(Recipe(name="stop", inputs={}, jobs=(job,)), str(run), executor, on_change=on_change)
+    [record] = folders_of(str(run))["train"].attempts()
+    return record
+
+
+def test_a_training_saves_beyond_the_grace_period(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(processes, "_GRACE_SECONDS", 0.0)
+    assert interrupt(tmp_path, processes.ProcessesExecutor(1))["outcome"] == "stopped"
+    assert "a second Ctrl-C ends it at once" in caplog.text
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_a_hung_training_ends_and_its_loss_is_named(tmp_path, monkeypatch, capsys, is_repeated):
+    if is_repeated:
+        monkeypatch.setattr(stopping._log, "warning", lambda *_: signal.raise_signal(signal.SIGINT))
+    else:
+        monkeypatch.setattr(stopping, "SAVE_SECONDS", 0.1)
+    assert interrupt(tmp_path, processes.ProcessesExecutor(1), hangs=True)["outcome"] == "running"
+    [view] = views = Watcher(str(tmp_path)).poll()
+    assert view.usage.task_seconds > 0
+    print_views(views)
+    assert "train: it has lost 9 steps that it had not saved" in capsys.readouterr().out
+
+
+def test_a_training_in_the_driver_saves_too(tmp_path, monkeypatch):
+    assert interrupt(tmp_path / "once", LocalExecutor(), num_signals=1)["outcome"] == "stopped"
+    monkeypatch.setattr(stopping, "REPEAT_SECONDS", 0.0)
+    assert interrupt(tmp_path / "twice", LocalExecutor(), num_signals=2)["outcome"] == "running"
+    monkeypatch.setattr(stopping, "SAVE_SECONDS", 0.1)
+    assert (
+        interrupt(tmp_path / "hung", LocalExecutor(), num_signals=1, hangs=True)["killed_after_seconds"] > 0
+    )
+
+
+@pytest.mark.usefixtures("mpi")
+def test_a_training_under_mpi_saves_too(tmp_path, monkeypatch):
+    monkeypatch.setattr(mpi_executor, "_GRACE_SECONDS", 0.0)
+    assert interrupt(tmp_path, mpi_executor.MpiExecutor(1))["outcome"] == "stopped"
