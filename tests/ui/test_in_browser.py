@@ -124,6 +124,7 @@ def test_two_runs_are_found_and_compared(browser, address, runs, odd_name, scree
         traces = read_traces(page, "loss")
         assert [trace["y"] for trace in traces[:2]] == [losses(runs / "first"), losses(runs / odd_name)]
         assert [trace["name"] for trace in traces[2:]] == ["held out", "held out"]
+        assert [trace["name"] for trace in traces[:2]] == ["training", "training"]
         assert page.inner_text(".scores").count("±") == 4
         page.mouse.move(*place_of_step(page, 25))
         expect(page.locator(".hovertext")).to_contain_text("firststep 25")

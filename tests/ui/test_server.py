@@ -129,7 +129,7 @@ def test_the_list_has_results_and_the_options_that_differ(runs):
     with serving(runs) as get:
         listed = words(get("view", sort="held-out loss"))
         options = words(get("view", run="first", view="options"))
-    assert f"{heldout:.4g} quiz {score:.3f} {units.si(size)} peak_learning_rate 0.01 " in listed
+    assert f"{heldout:.4g} quiz {100 * score:.1f} % {units.si(size)} peak_learning_rate 0.01 " in listed
     assert "peak_learning_rate 0.01, 0.001 " in listed
     assert "base model" not in listed
     assert "jobs.train.config.schedule.peak_learning_rate 0.01 " in options

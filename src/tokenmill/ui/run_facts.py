@@ -1,4 +1,4 @@
-"""The facts of a run beside its state: held-out loss, scores, base model, size and options.
+"""The facts of a run beside its state: verdict, held-out loss, scores, base model, size and options.
 
 A list may have thousands of runs, so this reads a few small files of each, and only the end of a curve.
 """
@@ -22,6 +22,8 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.quota.marks import released_ports
 from tokenmill.executors.run_state import read_run
 from tokenmill.object_store.confinement import check_url
+from tokenmill.ui.score_labels import LEADERBOARD, format_value, is_share, name_models
+from tokenmill.ui.verdicts import read_verdict
 
 __all__: list[str] = []
 
@@ -35,13 +37,21 @@ _JOB_OF_RUN = re.compile(r"/jobs/[\w-]+-[0-9a-f]{10}(/.*)?$|:[\w-]+\.[\w-]+$")
 class RunFacts:
     """The facts of a run; those that it does not have are empty."""
 
+    verdict: Sequence[str] = ()
+    """The first words of the last tuning's verdict, and those of its warning."""
+    verdict_of: str = ""
+    """The job of this verdict, if other jobs have one too."""
     heldout_loss: float | None = None
     """The last one of the last training."""
     scores: Mapping[str, float] = field(default_factory=dict)
     """Benchmark -> primary score, of the model that was evaluated last."""
+    score_texts: Mapping[str, str] = field(default_factory=dict)
+    """The same as they are shown."""
     scored_by: str = ""
-    """The job of these scores, if other jobs have scored other models."""
+    """The model or else the job of these scores, if other jobs have scored other models."""
     base_model: str = ""
+    source_runs: Sequence[str] = ()
+    """The folders from which its models come, without the job and the port of a run."""
     num_parameters: int | None = None
     options: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     """The values of ``inputs`` and of each job's config as text, by their dotted keys."""
@@ -56,15 +66,18 @@ def read_facts(url: str) -> RunFacts:
         record = read_run(url)
         recipe = redactor_of(url).value(record["recipe"])
         facts = RunFacts(base_model=_find_base_model(recipe), options=_read_options(recipe, record))
+        models = (url for name, urls in recipe["inputs"].items() if _is_model(name) for url in urls)
+        facts = replace(facts, source_runs=[_JOB_OF_RUN.sub("", url).rstrip("/") for url in models])
         folders = {row["name"]: JobFolder(storage.join(url, row["folder"])) for row in record["jobs"]}
         for folder in folders.values():
             check_url(folder.url)
         gangs = [folders[job["name"]] for job in reversed(recipe["jobs"]) if job.get("layout") == "gang"]
+        facts = _add_verdict(facts, gangs)
         losses = (read_last_value(folder.url, "heldout_loss") for folder in gangs)
         facts = replace(facts, heldout_loss=next((loss for loss in losses if loss is not None), None))
         facts = replace(facts, num_parameters=next(filter(None, map(_count_parameters, gangs)), None))
         names = [job["name"] for job in recipe["jobs"] if job["entry"].startswith("tokenmill.evaluation.")]
-        return _add_scores(facts, {name: folders[name] for name in names})
+        return _add_scores(facts, {name: folders[name] for name in names}, name_models(recipe))
     except _UNREADABLE as error:
         what = error.what if isinstance(error, TokenmillError) else "a file is missing or damaged"
         return replace(facts, problem=f"not all columns could be read: {what}")
@@ -94,12 +107,15 @@ def _read_options(recipe: Mapping[str, Any], record: Mapping[str, Any]) -> dict[
     copies = (record.get("sweep") or {}).get("jobs", {})
     values: dict[str, dict[str, dict[str, None]]] = {}
     for job in recipe["jobs"]:
+        if job["entry"] == LEADERBOARD:  # its options only repeat the names of the models
+            continue
         origin = copies.get(job["name"], {}).get("origin", job["name"])
         group = values.setdefault(f"jobs.{origin}.config", {})
         for key, value in format_options(job["config"]).items():
             group.setdefault(key, {})[value] = None
     groups = {name: {key: ", ".join(each) for key, each in group.items()} for name, group in values.items()}
     inputs = {name: ", ".join(urls) for name, urls in recipe["inputs"].items() if not _is_model(name)}
+    inputs = {name: urls for name, urls in inputs.items() if not name.startswith("tokenizer-")}  # of a model
     return groups | {"inputs": inputs}
 
 
@@ -143,7 +159,16 @@ def _count_parameters(folder: JobFolder) -> int:
     return sum(math.prod(each["shape"]) for name, each in tensors.items() if name.startswith("model."))
 
 
-def _add_scores(facts: RunFacts, folders: Mapping[str, JobFolder]) -> RunFacts:
+def _add_verdict(facts: RunFacts, trainings: Sequence[JobFolder]) -> RunFacts:
+    """Add the verdict of the first of these jobs that has one."""
+    manifests = filter(None, (folder.manifest() for folder in trainings))
+    verdicts = ((each["name"], sentences) for each in manifests if (sentences := read_verdict(each)))
+    job, sentences = next(verdicts, ("", []))
+    words = [sentence.partition(":")[0] for sentence in sentences]
+    return replace(facts, verdict=words, verdict_of=job if next(verdicts, None) else "")
+
+
+def _add_scores(facts: RunFacts, folders: Mapping[str, JobFolder], models: Mapping[str, str]) -> RunFacts:
     files = {
         name: [url for file, url in _list_outputs(folder, "results") if file.endswith(".json")]
         for name, folder in folders.items()
@@ -151,6 +176,8 @@ def _add_scores(facts: RunFacts, folders: Mapping[str, JobFolder]) -> RunFacts:
     scored = [name for name, urls in files.items() if urls]
     if not scored:
         return facts
+    order = list(models.values())
+    scored.sort(key=lambda name: order.index(models[name]) if name in models else -1)
     result = read_result(files[scored[-1]][-1])
     entries = {**result["tasks"], **result["groups"]}
     primary = {name: primary_score(entries[name]) for name in benchmarks_of(result)}
@@ -158,4 +185,8 @@ def _add_scores(facts: RunFacts, folders: Mapping[str, JobFolder]) -> RunFacts:
     # The job that merges the shards of another has the same model.
     num_merges = sum(name.startswith(("results", "lm-eval")) for name in scored)
     has_others = num_merges > 1 or len(scored) > 1 + num_merges
-    return replace(facts, scores=scores, scored_by=scored[-1] if has_others else "")
+    texts = {name: format_value(value, in_percent=is_share(result, name)) for name, value in scores.items()}
+    model = models.get(scored[-1], scored[-1])
+    is_ambiguous = sum(name.startswith("results") and models.get(name) == model for name in scored) > 1
+    label = scored[-1] if is_ambiguous else model  # the members of a sweep share their model's name
+    return replace(facts, scores=scores, score_texts=texts, scored_by=label if has_others else "")

@@ -142,6 +142,11 @@ def rows_of(models: Models) -> list[ScorecardRow]:
     return [*rows, ScorecardRow(benchmark="mean", metric=metric, scores=means, counts={})]
 
 
+def find_row(result: Result, name: str) -> ScorecardRow:
+    """Return the row of the primary metric of one model's task or group."""
+    return next(_rows(name, {"": result}))
+
+
 def centered_means(models: Models) -> dict[str, Estimate]:
     """Model -> CORE's mean by the latest baselines; empty unless all models have one."""
     means = {}

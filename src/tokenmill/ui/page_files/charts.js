@@ -185,7 +185,9 @@ async function drawChart(figure, heldout, trainings, address) {
     const prefix = labelOf(training);
     if (!line) return [];
     const marked = isFirst ? training : { ...training, marks: training.marks.filter((mark) => MARKS[mark.kind].hasLine) };
-    return [...lineTraces(training, line, plot.axis, prefix), ...markTraces(marked, plot.axis, prefix)];
+    const curves = lineTraces(training, line, plot.axis, prefix);
+    if (Object.keys(heldout).length) curves[line.smooth ? 1 : 0].name = "training";
+    return [...curves, ...markTraces(marked, plot.axis, prefix)];
   });
   for (const training of trainings) {
     traces.push(...heldoutTraces(training, heldout, plot.axis, labelOf(training)));

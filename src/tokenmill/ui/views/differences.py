@@ -1,16 +1,15 @@
-"""The options of a run, and those in which runs or a sweep's members differ, by the keys of ``--set``."""
+"""The options in which runs or a sweep's members differ, by the keys of ``--set``."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from tokenmill.errors import TokenmillError
-from tokenmill.html.markup import Html, choices, note, section, table, tag
+from tokenmill.html.markup import Html, note, section, table, tag
 from tokenmill.training.planning.sizing import sized_options
 from tokenmill.training.trainer_config import SIZE_INPUT
 from tokenmill.ui.open_run import OpenRun
-from tokenmill.ui.query import Query
 from tokenmill.ui.run_facts import format_options
-from tokenmill.ui.trainings import ShownTraining, has_curves
+from tokenmill.ui.trainings import ShownTraining
 
 __all__: list[str] = []
 
@@ -18,29 +17,15 @@ _MAX_CHARACTERS = 200
 _JOB_KEYS = ("entry", "resources", "sharding")
 
 
-def render_options(run: OpenRun, query: Query) -> list[Html]:
-    """Return the inputs and the options of one of the run's jobs; at first those of its last training."""
-    jobs = list(run.now.jobs)
-    trainings = [job for job in jobs if has_curves(run, job)]
-    job = query.choice("job", dict.fromkeys([*trainings[-1:], *jobs]))
-    addresses = {name: query.only("run", "view").address(job=name) for name in jobs}
-    parts = [choices(addresses, job)]
-    for group, options in reversed(_read_options(run, [job]).items()):
-        rows = ([tag("code", f"{group}.{key}"), _cell(value)] for key, value in sorted(options.items()))
-        title = "Inputs" if group == "inputs" else f"Options of {job}"
-        parts.append(section(title, table(["option", "value"], rows, "options")))
-    return parts
-
-
 def render_differences(runs: Sequence[OpenRun], trainings: Sequence[ShownTraining]) -> Html:
     """Return a table with a column for each training, and for each run that has none.
 
     A training's options include those of the jobs before it, since an ablation often changes only the data.
     """
-    columns = {each.label: _read_options(each.run, each.run.now.lineage(each.job)) for each in trainings}
+    columns = {each.label: read_job_options(each.run, each.run.now.lineage(each.job)) for each in trainings}
     for run in runs:
         if all(each.run is not run for each in trainings):
-            columns[run.name] = _read_options(run, run.now.jobs)
+            columns[run.name] = read_job_options(run, run.now.jobs)
     rows = []
     for group in dict.fromkeys(group for column in columns.values() for group in reversed(column)):
         options = [column.get(group) for column in columns.values()]
@@ -54,19 +39,21 @@ def render_differences(runs: Sequence[OpenRun], trainings: Sequence[ShownTrainin
             for key in keys
             if len({each.get(key) for each in present}) > 1
         ]
-    cells = ([tag("code", key), *map(_cell, values)] for key, *values in rows)
+    cells = ([tag("code", key), *map(format_cell, values)] for key, *values in rows)
     listed = table(["option", *columns], cells, "options") if rows else note("All options are the same.")
     return section("Options that differ", listed)
 
 
-def _read_options(run: OpenRun, jobs: Collection[str]) -> dict[str, dict[str, str]]:
+def read_job_options(run: OpenRun, jobs: Collection[str]) -> dict[str, dict[str, str]]:
     """Return the values of ``inputs`` and of each ``jobs.NAME`` as text, by their dotted keys."""
     now = run.now
     recipe = now.record["recipe"]
     groups = {"inputs": {name: ", ".join(urls) for name, urls in recipe["inputs"].items()}}
     for job in recipe["jobs"]:
         if job["name"] in jobs:
-            values = {key: job[key] for key in _JOB_KEYS if key in job} | {"config": _read_config(run, job)}
+            values = {key: job[key] for key in _JOB_KEYS if key in job} | {
+                "config": read_job_config(run, job)
+            }
             sources = {name: source.partition(".") for name, source in job["inputs"].items()}
             values["inputs"] = {
                 name: now.origin(parent) + dot + port for name, (parent, dot, port) in sources.items()
@@ -76,7 +63,7 @@ def _read_options(run: OpenRun, jobs: Collection[str]) -> dict[str, dict[str, st
     return redacted
 
 
-def _read_config(run: OpenRun, job: Mapping[str, Any]) -> Mapping[str, Any]:
+def read_job_config(run: OpenRun, job: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a job's options, with those that an earlier job has chosen for a training."""
     config: Mapping[str, Any] = job["config"]
     status = run.now.jobs[job["name"]].status
@@ -93,7 +80,8 @@ def _read_config(run: OpenRun, job: Mapping[str, Any]) -> Mapping[str, Any]:
     return run.remember(("sized", job["name"]), status.folder, read_sized)
 
 
-def _cell(text: str) -> object:
+def format_cell(text: str) -> object:
+    """Return a value for a table; a long one is folded."""
     if len(text) <= _MAX_CHARACTERS:
         return text
     return tag("details", tag("summary", f"{text[:_MAX_CHARACTERS]} …"), text)

@@ -10,7 +10,8 @@ from tokenmill.ui.catalog import RunCatalog
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
 from tokenmill.ui.trainings import has_curves
-from tokenmill.ui.views import curves, differences, items, jobs, log, nodes, report, run_list, scores
+from tokenmill.ui.verdicts import read_verdict
+from tokenmill.ui.views import curves, items, jobs, log, nodes, options, report, run_list, scores
 
 __all__: list[str] = []
 
@@ -18,7 +19,7 @@ _OF_ONE_RUN: dict[str, Callable[[OpenRun, Query], list[Html]]] = {
     "results": report.render_results,
     "items": items.render,
     "data": report.render_data,
-    "options": differences.render_options,
+    "options": options.render,
     "jobs": jobs.render,
     "nodes": nodes.render,
     "logs": log.render,
@@ -47,6 +48,10 @@ def render_view(catalog: RunCatalog, query: Query) -> dict[str, Any]:
     addresses = {name.title(): query.only("run").address(view=name) for name in names}
     tabs = choices(addresses, "Scores" if view == "items" else view.title(), "tabs")
     body = _OF_ANY_RUNS[view](runs, query) if view in _OF_ANY_RUNS else _OF_ONE_RUN[view](run, query)
+    if len(runs) == 1 and view == "curves":
+        body = [_render_verdicts(run), *body]
+    if len(runs) == 1 and view == "scores":
+        body = [*body, scores.render_evaluations(catalog, run)]
     parts = [heading, tabs, *body]
     for each in runs:
         parts = [_redact(part, each) for part in parts]
@@ -83,6 +88,25 @@ def _run_heading(run: OpenRun) -> Html:
     ]
     line = tag("p.facts-line", *(tag("span", fact) for fact in facts if fact))
     return join(tag("h1", run.name, " ", pill(summary.state), title=run.url), line)
+
+
+def _render_verdicts(run: OpenRun) -> Html:
+    """Return the beginning of each finished tuning's verdict."""
+    now = run.now
+    verdicts = {job: _find_verdict(run, job) for job in now.jobs if has_curves(run, job)}
+    lines = []
+    for job, sentences in verdicts.items():
+        if sentences:
+            words, colon, rest = " ".join(sentences).partition(":")
+            more = link("The whole verdict", Query().address(run=run.name, view="results"))
+            name = f"{job} · " if len(verdicts) > 1 else ""
+            lines.append(tag("p.verdict", name, tag("b", words, colon), rest, " ", more))
+    return join(*lines)
+
+
+def _find_verdict(run: OpenRun, job: str) -> list[str]:
+    now = run.now
+    return run.remember(("verdict", job), now.stage(job), lambda: read_verdict(now.folder(job).manifest()))
 
 
 def _comparison_heading(title: str, runs: Sequence[OpenRun]) -> Html:

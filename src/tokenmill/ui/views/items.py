@@ -9,19 +9,20 @@ from typing import Any, NamedTuple
 from tokenmill import storage
 from tokenmill.api.evaluation_results import port_files
 from tokenmill.evaluation.metrics import choice_scores, correct
-from tokenmill.evaluation.results import show
 from tokenmill.executors.quota.marks import released_ports
 from tokenmill.html.markup import Html, choices, join, link, note, pill, section, table, tag
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.pagination import paginate
 from tokenmill.ui.query import Query
-from tokenmill.ui.views.scores import ScoredModel, find_scored_models, main_score
+from tokenmill.ui.score_labels import format_score, format_value, is_share
+from tokenmill.ui.views.scores import ScoredModel, find_scored_models, label_models
 
 __all__: list[str] = []
 
 _PAGE_SIZE = 25
 _MAX_PROMPT = 600
 """Characters of a prompt's end that are shown at once; few-shot examples come before it."""
+_NO_SCORE = "no score"
 _USUAL_NORMALISATION = "per_character"
 
 
@@ -45,23 +46,21 @@ def render(run: OpenRun, query: Query) -> list[Html]:
     entries = model.entries
     task = query.choice("task", entries)
     metrics = [
-        (name, show(each)) for name, each in entries[task]["metrics"].items() if each["value"] is not None
+        (name, format_score(each, in_percent=is_share(model.results, task, name)))
+        for name, each in entries[task]["metrics"].items()
+        if each["value"] is not None
     ]
     listed = tag("details", tag("summary", "All metrics"), table(["metric", "value"], metrics))
-    summary = section(f"{task}: {_score_text(entries[task])}", note(f"{model.name}, job {job}"), listed)
+    label = label_models(models)[models.index(model)]
+    summary = section(f"{task}: {model.format_score(task) or _NO_SCORE}", note(label), listed)
     if members := entries[task].get("members"):
-        rows = ([link(name, model.address(name)), _score_text(entries[name])] for name in members)
+        rows = ([link(name, model.address(name)), model.format_score(name) or _NO_SCORE] for name in members)
         return [summary, section("Tasks", table(["task", "score"], rows))]
     version = (query.address(), run.now.stage(job))
     return [summary, run.remember("page of items", version, lambda: _render_items(model, task, query))]
 
 
-def _score_text(entry: Mapping[str, Any]) -> str:
-    return show(score) if (score := main_score(entry)) else "no score"
-
-
 def _render_items(model: ScoredModel, task: str, query: Query) -> Html:
-    entry = model.entries[task]
     version = (model.run.now.stage(model.job), model.name, task)
     places = model.run.remember("items", version, lambda: sorted(_find_items(model, task)))
     if not places:
@@ -74,7 +73,7 @@ def _render_items(model: ScoredModel, task: str, query: Query) -> Html:
     filters = choices(
         {label: query.address(only=each, page="") for each, label in verdicts.items()}, verdicts[only]
     )
-    return section("Items", filters, *(_render_item(record, entry) for record in records), pages)
+    return section("Items", filters, *(_render_item(record, model) for record in records), pages)
 
 
 def _find_items(model: ScoredModel, task: str) -> Iterator[_ItemPlace]:
@@ -121,7 +120,8 @@ def _verdict(record: Mapping[str, Any], entry: Mapping[str, Any]) -> str:
     return {1.0: "right", 0.0: "wrong"}.get(score, "")
 
 
-def _render_item(record: Mapping[str, Any], entry: Mapping[str, Any]) -> Html:
+def _render_item(record: Mapping[str, Any], model: ScoredModel) -> Html:
+    entry = model.entries[record["task"]]
     verdict = _verdict(record, entry)
     heading = tag("h4", record["id"], " ", pill(verdict) if verdict else "")
     if record["kind"] == "text":
@@ -133,7 +133,9 @@ def _render_item(record: Mapping[str, Any], entry: Mapping[str, Any]) -> Html:
     beginning = tag(
         "details", tag("summary", "The beginning of the prompt"), tag("blockquote", prompt[:-_MAX_PROMPT])
     )
-    answers = _choices(record, _normalisation(entry)) if record["kind"] == "choice" else _answers(record)
+    answers = (
+        _choices(record, _normalisation(entry)) if record["kind"] == "choice" else _answers(record, model)
+    )
     quoted = join(beginning if len(prompt) > _MAX_PROMPT else "", tag("blockquote", prompt[-_MAX_PROMPT:]))
     return tag("article.item", heading, quoted, answers)
 
@@ -149,14 +151,22 @@ def _choices(record: Mapping[str, Any], normalisation: str) -> Html:
     return table([f"log-probability, {normalisation.replace('_', ' ')}", "choice"], rows, "answers")
 
 
-def _answers(record: Mapping[str, Any]) -> Html:
+def _answers(record: Mapping[str, Any], model: ScoredModel) -> Html:
     labels = {"answers": "expected", "written": "generated", "extracted": "extracted", "remarks": "remark"}
     labels |= {} if "written" in record else {"responses": "response"}
+    generated = record.get("written", record.get("responses", ()))
+    if [str(each).strip() for each in generated] == [
+        str(each).strip() for each in record.get("extracted", ())
+    ]:
+        del labels["extracted"]
     rows = [
         (label, tag("blockquote", each))
         for key, label in labels.items()
         for each in record.get(key, ())
         if each
     ]
-    rows += [(name, join(value)) for name, value in record.get("scores", {}).items()]
+    for name, value in record.get("scores", {}).items():
+        in_percent = is_share(model.results, record["task"], name)
+        is_number = isinstance(value, int | float)  # corpus metrics keep other values for each item
+        rows.append((name, join(format_value(value, in_percent=in_percent) if is_number else value)))
     return tag("dl.facts", *(join(tag("dt", label), tag("dd", value)) for label, value in rows))

@@ -4,7 +4,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from tokenmill.html import units
-from tokenmill.html.markup import Html, note, tag
+from tokenmill.html.markup import Html, join, note, section, table, tag
+from tokenmill.html.page import figure_grid
 from tokenmill.operations.report import add_curves
 from tokenmill.operations.report_sections.data import data_html
 from tokenmill.operations.report_sections.results import results_html
@@ -13,6 +14,8 @@ from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
 
 __all__: list[str] = []
+
+_EXAMPLE_COUNTS = {"train_examples": "examples for training", "heldout_examples": "examples held out"}
 
 
 def render_results(run: OpenRun, query: Query) -> list[Html]:
@@ -29,8 +32,19 @@ def _draw_results(report: Mapping[str, Any]) -> Html:
 
 
 def render_data(run: OpenRun, query: Query) -> list[Html]:
-    """Return the funnel of documents."""
-    return _render(run, "counts of documents", data_html)
+    """Return the funnel of documents, and what became of the rows of a tuning."""
+    return _render(run, "counts of documents or rows", _draw_data)
+
+
+def _draw_data(report: Mapping[str, Any]) -> Html:
+    parts = [data_html(report)]
+    for job in report["jobs"]:
+        counters = job["counters"]
+        if job["entry"].startswith("tokenmill.alignment.") and counters.keys() & _EXAMPLE_COUNTS.keys():
+            counts = [[f"{counters.get(key, 0):,}" for key in _EXAMPLE_COUNTS]]
+            listed = table(list(_EXAMPLE_COUNTS.values()), counts, "scores")
+            parts.append(section(f"Rows of the job {job['name']}", listed, figure_grid(job["figures"])))
+    return join(*parts)
 
 
 def render_scheduler(run: OpenRun, query: Query) -> list[Html]:

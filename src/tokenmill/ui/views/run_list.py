@@ -35,6 +35,7 @@ _COLUMNS: dict[str, Callable[[RunSummary], Any]] = {
 """A column -> the value by which it sorts; None comes last in either direction."""
 _FACT_COLUMNS: dict[str, Callable[[RunFacts], Any]] = {
     "held-out loss": lambda facts: facts.heldout_loss,
+    "verdict": lambda facts: tuple(facts.verdict) or None,
     "scores": lambda facts: statistics.fmean(facts.scores.values()) if facts.scores else None,
     "base model": lambda facts: facts.base_model.casefold() or None,
     "parameters": lambda facts: facts.num_parameters,
@@ -99,6 +100,8 @@ def _table(catalog: RunCatalog, runs: Mapping[str, RunSummary], order: str, quer
     unsorted = (_OPTIONS, _SIZE)
     further = [column for column in (*_FACT_COLUMNS, *unsorted) if any(row[column] for row in cells.values())]
     *first, usage, started = _COLUMNS
+    if not any(row["ETA"] for row in cells.values()):
+        first.remove("ETA")
     columns = [*first, *further, usage, started]
     heads = ["", *(column if column in unsorted else _heading(column, order, query) for column in columns)]
     return table(heads, ([row[""], *(row[column] for column in columns)] for row in cells.values()), "runs")
@@ -128,7 +131,7 @@ def _cells(name: str, run: RunSummary, facts: RunFacts) -> dict[str, object]:
         "run": join(link(tag("b", name), Query().address(run=name)), note(run.recipe)),
         "state": pill(run.state),
         "progress": join(progress, note(message) if message else ""),
-        "ETA": time_left(run),
+        "ETA": tag("span.eta", time_left(run)) if time_left(run) else "",
         "loss": tag("span.loss", run.loss_label) if run.loss_label and run.reward is None else run.loss_label,
         "cost": cost(run),
         "started": units.moment(run.created),
@@ -136,7 +139,9 @@ def _cells(name: str, run: RunSummary, facts: RunFacts) -> dict[str, object]:
 
 
 def _fact_cells(name: str, facts: RunFacts, differing: Sequence[tuple[str, str]]) -> dict[str, object]:
-    scores = [tag("div", f"{benchmark} {value:.3f}") for benchmark, value in facts.scores.items()]
+    scores = [
+        tag("div.score", benchmark, " ", tag("span", text)) for benchmark, text in facts.score_texts.items()
+    ]
     scored_by = note(facts.scored_by) if facts.scored_by else ""
     options = [
         _format_option(group, key, facts.options[group][key])
@@ -148,18 +153,27 @@ def _fact_cells(name: str, facts: RunFacts, differing: Sequence[tuple[str, str]]
         "held-out loss": ""
         if facts.heldout_loss is None
         else tag("span.heldout", f"{facts.heldout_loss:.4g}"),
+        "verdict": join(
+            *(tag("div.verdict", words) for words in facts.verdict),
+            note(facts.verdict_of) if facts.verdict_of else "",
+        ),
         "scores": join(_list_first(scores, _MAX_SCORES, name, "scores"), scored_by),
-        "base model": tag("div.model", facts.base_model) if facts.base_model else "",
+        "base model": _format_model(facts.base_model) if facts.base_model else "",
         "parameters": tag("span.parameters", units.si(size)) if size else "",
         _OPTIONS: _list_first(options, _MAX_OPTIONS, name, "options"),
     }
+
+
+def _format_model(name: str) -> Html:
+    """Return a model's name, whose line may break after its owner."""
+    return tag("div.model", Html(join(name).replace("/", "/<wbr>")))
 
 
 def _format_option(group: str, key: str, value: str) -> Html:
     """Return an option's key and value, or the ends of long ones; the tooltip has both in full."""
     short = value if len(value) <= _MAX_VALUE else f"…{value[-_MAX_VALUE:]}"
     label = key if len(key) <= _MAX_KEY else key.rpartition(".")[2]
-    return tag("div", tag("code", label), f" {short}", title=f"{group}.{key}={value}")
+    return tag("div.option", tag("code", label), f" {short}", title=f"{group}.{key}={value}")
 
 
 def _list_first(lines: Sequence[Html], limit: int, run: str, view: str) -> Html:

@@ -1,5 +1,7 @@
 """The scores of all evaluated models with their standard errors; each leads to its items."""
 
+import shlex
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -7,13 +9,15 @@ from typing import Any
 from tokenmill.api.evaluation_results import port_files, read_result
 from tokenmill.errors import FormatError, StorageError
 from tokenmill.evaluation.analysis.leaderboard import model_of
-from tokenmill.evaluation.analysis.scorecard import benchmarks_of, primary_score
-from tokenmill.evaluation.results import show
+from tokenmill.evaluation.analysis.scorecard import benchmarks_of, find_row, primary_score
 from tokenmill.executors.quota.marks import released_ports
 from tokenmill.html.markup import Html, join, link, note, section, table, tag
+from tokenmill.html.units import counted
+from tokenmill.ui.catalog import RunCatalog
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
-from tokenmill.ui.trainings import label_of
+from tokenmill.ui.score_labels import format_score, format_value, is_share, name_models
+from tokenmill.ui.trainings import has_curves, label_of
 
 __all__: list[str] = []
 
@@ -38,6 +42,11 @@ class ScoredModel:
         """Its tasks and groups, by name."""
         return {**self.results["tasks"], **self.results["groups"]}
 
+    def format_score(self, task: str) -> str:
+        """Return the primary score of a task or a group; empty if it has none."""
+        score = main_score(self.entries[task])
+        return format_score(score, in_percent=is_share(self.results, task)) if score else ""
+
     def address(self, task: str) -> str:
         """Return the address of a task's items, or of a group's members."""
         return Query().address(run=self.run.name, view="items", job=self.job, model=self.name, task=task)
@@ -45,7 +54,26 @@ class ScoredModel:
 
 def render(runs: Sequence[OpenRun], query: Query) -> list[Html]:
     """Return the table of scores."""
-    return [render_score_table(runs) or section("Scores", note("No evaluation has results yet."))]
+    return [render_score_table(runs) or section("Scores", note("No job here has scores yet."))]
+
+
+def render_evaluations(catalog: RunCatalog, run: OpenRun) -> Html:
+    """Return links to the runs that evaluate a run's model, and the command that makes one."""
+    if not any(has_curves(run, job) for job in run.now.jobs):
+        return join()
+    rows = []
+    for name, summary in catalog.summaries().items():
+        if summary.recipe == "evaluate" and run.url in catalog.facts(summary).source_runs:
+            address = Query().address(run=name, view="scores")
+            rows.append([link(name, address), summary.state, ", ".join(catalog.facts(summary).scores)])
+    command = tag("code", f"tokenmill evaluate {shlex.quote(run.url)} --tasks FILE")
+    return section(
+        "Evaluations in other runs",
+        table(["run", "state", "benchmarks"], rows, "scores")
+        if rows
+        else note("The served folders have none."),
+        tag("p", "To make one, with a file of test rows or a benchmark's name: ", command),
+    )
 
 
 def find_scored_models(run: OpenRun) -> list[ScoredModel]:
@@ -56,7 +84,21 @@ def find_scored_models(run: OpenRun) -> list[ScoredModel]:
             # The job that merges a single shard repeats that shard's file.
             if not any((parent, digest) in found for parent in run.now.lineage(job)):
                 found[job, digest] = model
-    return list(found.values())
+    names = name_models(run.now.record["recipe"])
+    order = list(names.values())
+    return sorted(found.values(), key=lambda each: order.index(names[each.job]) if each.job in names else -1)
+
+
+def label_models(models: Sequence[ScoredModel]) -> list[str]:
+    """Return the user's name for each model of a run; where that is not enough, its job and its own name."""
+    names = name_models(models[0].run.now.record["recipe"]) if models else {}
+    counts = Counter(names.get(each.job) for each in models)
+    return [
+        names[each.job]
+        if each.job in names and counts[names[each.job]] == 1
+        else label_of(each.job, each.name)
+        for each in models
+    ]
 
 
 def _read_models(run: OpenRun, job: str) -> dict[str, ScoredModel]:
@@ -90,12 +132,17 @@ def main_score(entry: Mapping[str, Any]) -> dict[str, Any]:
 
 def render_score_table(runs: Sequence[OpenRun]) -> Html:
     """Return a row for each model and a column for each benchmark; nothing if there are no results."""
-    models = [model for run in runs for model in find_scored_models(run)]
+    by_run = {run.name: find_scored_models(run) for run in runs}
+    models = [model for found in by_run.values() for model in found]
     if not models:
         return join()
     benchmarks = sorted({name for model in models for name in benchmarks_of(model.results)})
     columns = [_column(name, models) for name in benchmarks]
-    labels = [label_of(each.run.name if runs[1:] else "", each.job, each.name) for each in models]
+    labels = [
+        label_of(run if runs[1:] else "", name)
+        for run, found in by_run.items()
+        for name in label_models(found)
+    ]
     head, *rows = zip(["model", *labels], *columns, strict=True)
     if len(benchmarks) > len(models):
         head, *rows = [("benchmark", *labels), *map(tuple, columns)]
@@ -114,10 +161,14 @@ def _column(benchmark: str, models: Sequence[ScoredModel]) -> list[object]:
     heading = join(
         benchmark,
         note("bits per byte; lower is better") if is_text else _metric_note(next(filter(None, entries))),
+        _count_items(benchmark, models, "text" if is_text else "item"),
         note("not comparable: items or prompts differ") if len(setups) > 1 else "",
     )
     cells = [
-        link(tag("b" if score["value"] == best else "span", show(score)), model.address(benchmark))
+        link(
+            tag("b" if score["value"] == best else "span", model.format_score(benchmark)),
+            model.address(benchmark),
+        )
         if score
         else ""
         for model, score in zip(models, scores, strict=True)
@@ -125,10 +176,21 @@ def _column(benchmark: str, models: Sequence[ScoredModel]) -> list[object]:
     return [heading, *cells]
 
 
+def _count_items(benchmark: str, models: Sequence[ScoredModel], unit: str) -> Html:
+    """Return the number of a benchmark's items; of each model, if they differ."""
+    counts = [
+        find_row(each.results, benchmark).num_items or 0 for each in models if benchmark in each.entries
+    ]
+    if len(set(counts)) > 1:
+        return note(", ".join(f"{count:,}" for count in counts), f" {unit}s")
+    return note(counted(counts[0], unit)) if counts[0] else join()
+
+
 def _metric_note(entry: Mapping[str, Any]) -> Html:
     score = primary_score(entry)
     name = next((name for name, each in entry["metrics"].items() if each is score), "mean of its tasks")
-    chance = f"; chance {entry['random_baseline']:.2f}" if entry.get("random_baseline") else ""
+    baseline = entry.get("random_baseline")
+    chance = f"; chance {format_value(baseline, in_percent=True)}" if baseline else ""
     return note(name.replace("_", " "), chance)
 
 

@@ -1,0 +1,110 @@
+"""The options of a run: first what its user has set, then all those of one job."""
+
+import functools
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from tokenmill import config
+from tokenmill.api.saved_command import read_command
+from tokenmill.editing.keys import list_keys
+from tokenmill.editing.schemas import load_schema
+from tokenmill.errors import ConfigError
+from tokenmill.html.markup import Html, choices, join, note, section, table, tag
+from tokenmill.ui.open_run import OpenRun
+from tokenmill.ui.query import Query
+from tokenmill.ui.run_facts import format_options
+from tokenmill.ui.trainings import has_curves
+from tokenmill.ui.verdicts import read_notes
+from tokenmill.ui.views.differences import format_cell, read_job_config, read_job_options
+
+__all__: list[str] = []
+
+_CHOICE = re.compile(r"\b(batch_size|num_epochs|learning_rate) ([^,]+)")
+"""A value in the note in which a tuning says what it has chosen for ``auto``."""
+_BY_COMMAND = "set by the command"
+_BY_FILE = "set by your recipe"
+_load_schema = functools.cache(load_schema)
+
+
+def render(run: OpenRun, query: Query) -> list[Html]:
+    """Return the inputs and the options of one of the run's jobs; at first those of its last training."""
+    jobs = list(run.now.jobs)
+    trainings = [job for job in jobs if has_curves(run, job)]
+    job = query.choice("job", dict.fromkeys([*trainings[-1:], *jobs]))
+    addresses = {name: query.only("run", "view").address(job=name) for name in jobs}
+    groups = read_job_options(run, [job])
+    given = {f"inputs.{name}": urls for name, urls in groups.pop("inputs").items()}
+    marks: dict[str, str] = {}
+    remark = join()
+    try:
+        overrides, marks = _read_user_options(run)
+        given |= {key: value for key, value in overrides.items() if key not in given}
+    except ConfigError as error:
+        remark = note(f"The options that were set are not known, since {error.what}.")
+    rows = (_row(key, value, marks.get(key, "")) for key, value in given.items())
+    [(group, options)] = groups.items()
+    return [
+        section("Inputs, and what the command has set", table(["option", "value"], rows, "options"), remark),
+        choices(addresses, job),
+        _render_job(run, job, {f"{group}.{key}": value for key, value in options.items()}, marks),
+    ]
+
+
+def _render_job(run: OpenRun, job: str, options: Mapping[str, str], marks: Mapping[str, str]) -> Html:
+    """Return a job's options: those that the user has set, those that it has chosen, and then the rest."""
+    now = run.now
+    prefix = f"jobs.{now.origin(job)}.config."
+    notes = " ".join(read_notes(now.folder(job).manifest(), "Options of "))
+    choices_made = {prefix + name: value for name, value in _CHOICE.findall(notes)}
+    chosen = {key: f"auto: {value}" for key, value in choices_made.items() if options.get(key) == "auto"}
+    [recorded] = (each for each in now.record["recipe"]["jobs"] if each["name"] == job)
+    defaults = _list_defaults(now.origin(job), recorded["entry"], read_job_config(run, recorded))
+    values = {**defaults, **options, **chosen}
+    keys = sorted(values, key=lambda key: (key not in marks, key not in chosen, key))
+    rows = (_row(key, values[key], marks.get(key, ""), is_recorded=key in options) for key in keys)
+    is_open = now.jobs[job].status.state != "complete" and options.get(f"{prefix}batch_size") == "auto"
+    remark = note("Until the job is complete, only its log has the values for auto.") if is_open else ""
+    return section(f"Options of {job}", remark, table(["option", "value"], rows, "options"))
+
+
+def _row(key: str, value: str, mark: str, *, is_recorded: bool = True) -> list[object]:
+    if mark:
+        return [tag("b", tag("code", key)), join(format_cell(value), " ", tag("span.pill.chosen", mark))]
+    return [
+        tag("code", key),
+        join(format_cell(value), "" if is_recorded else tag("span.quiet", " (default)")),
+    ]
+
+
+def _read_user_options(run: OpenRun) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the value of each key of the command, and for each key that the user has set, where that was.
+
+    Raises:
+        ConfigError: the run has not saved its command.
+    """
+    command = read_command(run.url)
+    written = config.parse_yaml(command.text, command.recipe).mapping if command.text else {}
+    marks = dict.fromkeys(format_options(written), _BY_FILE)
+    values: dict[str, str] = {}
+    for override in config.parse_overrides(command.overrides):
+        if override.is_merge:
+            values |= format_options({override.key: override.value})
+        else:
+            values = {key: text for key, text in values.items() if not key.startswith(f"{override.key}.")}
+            values[override.key] = override.value_text
+        marks |= dict.fromkeys(format_options({override.key: override.value}), _BY_COMMAND)
+    return run.redactor.value(values), marks | dict.fromkeys(values, _BY_COMMAND)
+
+
+def _list_defaults(job: str, entry: str, options: Mapping[str, Any]) -> dict[str, str]:
+    """Return the options that a job's record leaves out, since they are ``added`` and have their default.
+
+    They come from the shipped schema, since importing an entry would import torch or the user's code.
+    """
+    keys = list_keys(_load_schema("recipe"), {"jobs": {job: {"entry": entry, "config": options}}})
+    return {
+        key.name: key.default
+        for key in keys
+        if key.name.startswith(f"jobs.{job}.config.") and key.default and not key.value and not key.part_of
+    }
