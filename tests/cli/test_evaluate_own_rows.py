@@ -193,6 +193,25 @@ def test_a_definition_takes_a_workbook_beside_it_but_no_backup(tmp_path):
     assert [problem.query for problem in manager.read(whole_file(files.items[0]))] == ["Say 7."]
 
 
+@pytest.mark.parametrize(
+    ("splits", "chosen"),
+    [
+        (["", ".test", ".dev", ".20261201"], [""]),
+        ([".test", ".validation", ".dev"], [".test"]),
+        ([".00", ".01", ".dev", ".20261201"], [".00", ".01"]),
+    ],
+)
+def test_the_splits_beside_a_definition_are_not_pooled(tmp_path, caplog, splits, chosen):
+    (tmp_path / "my-sevens.yaml").write_text(TASK + 'answers: ["{{ number }}"]\n')
+    (tmp_path / "my-sevens.py").touch()
+    for split in splits:
+        (tmp_path / f"my-sevens{split}.csv").write_text("number\n7\n")
+    files = sort_task_files([str(tmp_path / "my-sevens.yaml")])
+    assert files.items == [str(tmp_path / f"my-sevens{split}.csv") for split in chosen]
+    named = {message.split()[0] for message in caplog.messages}
+    assert named == {f"my-sevens{split}.csv" for split in splits if split not in chosen}
+
+
 def test_earlier_calls_and_tools_reach_the_server_in_openais_form(server):
     call = {"role": "assistant", "tool_calls": [{"name": "add", "arguments": {"a": 3}}]}
     turns = [*ASKED, call, {"role": "tool", "content": "7"}, {"role": "assistant", "content": "Seven"}]

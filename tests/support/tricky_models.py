@@ -62,6 +62,10 @@ class Plain(nn.Module):
             self.gate.register_hook(torch.zeros_like)
         if fault == "plain tensor":
             self.mask = torch.ones(3)
+        if fault == "random attribute":
+            self.projection = torch.randn(3)
+        if fault == "scaled parameter":
+            self.scale = nn.Parameter(torch.ones(3)) * 0.5
         if fault == "random constant":
             self.register_buffer("noise", torch.randn(3), persistent=False)
         if fault == "derived buffer":

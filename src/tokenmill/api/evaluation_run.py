@@ -1,5 +1,6 @@
 """The evaluation of models: a recipe that has only the section ``benchmarks``, and its table."""
 
+import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -15,6 +16,7 @@ from tokenmill.api.options import ControllerOption, DetachOption, DetailsOption,
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.api.used_weights import choose_run_dir, print_origin
+from tokenmill.checkpoint_index import list_steps
 from tokenmill.config import Override, Place, Values, parse_overrides, parse_yaml, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import scorecard
@@ -30,7 +32,12 @@ from tokenmill.executors.record.originals import find_run_with_tokenizer
 from tokenmill.executors.run_state import folders_of, refuse_swept
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import check_endpoint
-from tokenmill.inference.unfinished_runs import is_training, may_be_running, refuse_unfinished_training
+from tokenmill.inference.unfinished_runs import (
+    is_training,
+    is_untrained,
+    may_be_running,
+    refuse_unfinished_training,
+)
 from tokenmill.models.by_name import fetch_model
 from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
@@ -353,11 +360,13 @@ def _find_model(run: str) -> str:
     trainings = [folder for folder in later if folder.manifest() is None and is_training(folder)]
     if not trainings:
         return result
-    if any(may_be_running(storage.absolute(run), folder) for folder in trainings):
+    saving = [folder for folder in trainings if list_steps(folder.at("progress"))]
+    if any(may_be_running(storage.absolute(run), folder) for folder in saving):
+        model = "untrained" if is_untrained(folders[last]) else "earlier"
         raise InputError(
             "the run is still training, and may remove a checkpoint before it is scored",
             where=run,
-            fix=f"wait for it, or stop it; or score the earlier model: {result}",
+            fix=f"wait for it, or stop it; or score the {model} model: {shlex.quote(result)}",
         )
     # These need torch, which a login node may lack.
     from tokenmill.inference.loading import folder_of

@@ -14,17 +14,19 @@ from tokenmill.checkpoint import Box, Checkpoint
 from tokenmill.checkpoint_index import list_steps, step_folder
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.ledger import JobFolder, input_files
-from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.run_state import folders_of
-from tokenmill.inference.unfinished_runs import is_training, may_be_running, refuse_unfinished_training
+from tokenmill.inference.unfinished_runs import (
+    is_training,
+    is_untrained,
+    may_be_running,
+    refuse_unfinished_training,
+)
 
 __all__: list[str] = []
 
 _PREFIX = "merged-"
 _ADAPTER = re.compile(r"model\..*\.lora_a")
 _SHARD_BYTES = 2_000_000_000
-_CONVERSIONS = ("import", "new_tokens")
-"""Roles of the jobs that only prepare a model for a training."""
 
 
 def find_newest_checkpoint(run: str, place: str, job: str, last: str) -> str:
@@ -46,7 +48,7 @@ def find_newest_checkpoint(run: str, place: str, job: str, last: str) -> str:
     for name in reversed(trainings):
         if url := _find_model(folders[name]):
             return url
-    if trainings and last and _is_untrained(folders[last]):
+    if trainings and last and is_untrained(folders[last]):
         refuse_unfinished_training(run, place)
         command = "status" if may_be_running(run, folders[trainings[0]]) else "resume"
         raise InputError(
@@ -57,12 +59,6 @@ def find_newest_checkpoint(run: str, place: str, job: str, last: str) -> str:
             fix=f"tokenmill {command} {shlex.quote(run)}",
         )
     return ""
-
-
-def _is_untrained(folder: JobFolder) -> bool:
-    # A custom entry is not imported for its role, since reading a run needs no trust.
-    entry = folder.job.entry
-    return entry.startswith("tokenmill.") and role_of_entry(entry).name in _CONVERSIONS
 
 
 def _find_model(folder: JobFolder) -> str:

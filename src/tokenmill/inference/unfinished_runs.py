@@ -7,6 +7,7 @@ from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, list_steps, step_folder
 from tokenmill.errors import InputError
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.run_state import (
     driver_of,
     find_replaced_folders,
@@ -17,6 +18,9 @@ from tokenmill.executors.run_state import (
 )
 
 __all__: list[str] = []
+
+_CONVERSIONS = ("import", "new_tokens")
+"""Roles of the jobs that only prepare a model for a training."""
 
 
 def refuse_unfinished_training(run: str, place: str, job: str = "") -> None:
@@ -80,6 +84,13 @@ def is_training(folder: JobFolder) -> bool:
     if folder.job.layout != "gang" or not folder.job.entry.startswith("tokenmill."):
         return bool(list_steps(folder.at("progress")))
     return folder.job.entry.startswith(("tokenmill.alignment.", "tokenmill.training."))
+
+
+def is_untrained(folder: JobFolder) -> bool:
+    """Return whether a job only prepares a model for a training."""
+    # A custom entry is not imported for its role, since reading a run needs no trust.
+    entry = folder.job.entry
+    return entry.startswith("tokenmill.") and role_of_entry(entry).name in _CONVERSIONS
 
 
 def may_be_running(run: str, folder: JobFolder) -> bool:

@@ -46,6 +46,13 @@ def read_sizes(name, **changes):
     return read_config({**content, **changes}, where=name)[0]
 
 
+def test_a_window_of_null_is_the_familys_default_unless_no_layer_slides():
+    default = transformers.Gemma3TextConfig().sliding_window
+    assert read_sizes("gemma3", sliding_window=None, layer_types=None).sliding_window == default
+    layer_types = ["full_attention"] * read_sizes("gemma3").num_layers
+    assert read_sizes("gemma3", sliding_window=None, layer_types=layer_types).sliding_window == 0
+
+
 def load(folder):
     found = HfModel(str(folder))
     return Transformer.from_tensors(found.config, dict(found.tensors())).eval()

@@ -31,10 +31,9 @@ from tokenmill.executors.job import Piece
 __all__: list[str] = []
 
 _YAML = (".yaml", ".yml")
-_ROW_SUFFIXES = re.compile(
-    r"(\.(train|test|validation|dev|\d+))?\.((jsonl?|csv|tsv)(\.(gz|zst|bz2|xz))?|parquet|arrow|xlsx)"
-)
-"""All that may follow the task's name, so that a backup such as sums.old.csv is not taken."""
+_ROW_FORMAT = r"\.((jsonl?|csv|tsv)(\.(gz|zst|bz2|xz))?|parquet|arrow|xlsx)"
+_SPLITS = ("", r"\.test", r"\.\d{1,5}", r"\.validation", r"\.dev")
+"""What may follow a task's name. Only the first that exists is scored, so that splits are not pooled."""
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -153,18 +152,14 @@ def list_pieces(paths: Sequence[str]) -> list[Piece]:
 def _find_rows(task: str, definition_url: str, given: Sequence[str], *, is_only: bool) -> list[str]:
     paths = [path for path in given if path not in BENCHMARKS]
     folder = definition_url.rpartition("/")[0]
-    names = [name for name in sorted(storage.list_names(folder)) if name.startswith(f"{task}.")]
-    skipped = [name for name in names if not _ROW_SUFFIXES.fullmatch(name.removeprefix(task))]
-    beside = [storage.join(folder, name) for name in names if name not in skipped]
+    names = _match_names(sorted(storage.list_names(folder)), task, r"(\..+)?")
     shots = [path for path in paths if _holds_shots(path, task)]
     others = [path for path in paths if path not in shots]
     rows = [path for path in others if _file_name(path).startswith((f"{task}.", f"{task}-"))]
     if not rows and is_only:
         rows = others
     if not rows:
-        rows = [path for path in beside if not _holds_shots(path, task)]
-        for name in (name for name in skipped if not name.endswith(_YAML)):
-            _log.warning("%s is not read for the task %s; to score it, name it among the tasks", name, task)
+        rows = [storage.join(folder, name) for name in _choose_split(names, task)]
     if not rows:
         raise ConfigError(
             f"the task {task} has no rows",
@@ -172,7 +167,19 @@ def _find_rows(task: str, definition_url: str, given: Sequence[str], *, is_only:
             expected=f"a file such as {task}.jsonl or {task}.csv",
             fix="put it beside the definition, or name it among the tasks",
         )
-    return rows + (shots or [path for path in beside if _holds_shots(path, task)])
+    return rows + (shots or [storage.join(folder, name) for name in _match_names(names, task, r"\.train")])
+
+
+def _match_names(names: Sequence[str], task: str, split_pattern: str) -> list[str]:
+    return [name for name in names if re.fullmatch(re.escape(task) + split_pattern + _ROW_FORMAT, name)]
+
+
+def _choose_split(names: Sequence[str], task: str) -> list[str]:
+    """Return the names of the files to score, and warn of the task's other files of rows."""
+    chosen = next(filter(None, (_match_names(names, task, split) for split in _SPLITS)), [])
+    for name in sorted({*names} - {*chosen, *_match_names(names, task, r"\.train")}):
+        _log.warning("%s is not read for the task %s; to score it, name it among the tasks", name, task)
+    return chosen
 
 
 def _holds_shots(path: str, task: str) -> bool:

@@ -157,7 +157,10 @@ def _with_content(recipe: Recipe, key: str, digest: str, first: Mapping[str, str
 
 def _describe_edit(name: str, paths: Sequence[str], run_dir: str, *, is_large_again: bool) -> str:
     if is_large_again:  # large contents all count as the same
-        return f"warning: inputs.{name} is large again, so the run returns to its first results"
+        return (
+            f"warning: inputs.{name} is large again, so the run returns to its first results, which may "
+            "come from other files; for the present ones, give a new --run-dir"
+        )
     return (
         f"inputs.{name} has changed ({', '.join(paths):.200}): the jobs that depend on it work on the "
         "present files, and the earlier results stay. To return to those: "

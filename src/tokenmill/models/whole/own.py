@@ -107,22 +107,36 @@ def _check_tensors(kind: OwnModule, module: nn.Module) -> None:
 
 
 def check_constants(kind: OwnModule, config: TransformerConfig) -> None:
-    """Raise ConfigError for a buffer that no checkpoint holds although its values depend on the seed."""
-
-    def list_constants(seed: int) -> dict[str, Tensor]:
-        places = list_places(build_on_meta(kind, config, seed))
-        return {place.path: place.value.nan_to_num() for place in places if not place.is_stored}
-
-    first = list_constants(0)
-    second = list_constants(1) if first else {}
+    """Raise ConfigError for a tensor that no checkpoint holds although it is random, or is meant to learn."""
+    first = _list_constants(build_on_meta(kind, config, 0))
+    second = _list_constants(build_on_meta(kind, config, 1)) if first else {}
     for name, value in second.items():
-        if name not in first or not value.equal(first[name]):
+        if value.requires_grad:
             raise ConfigError(
-                f"{kind.title} has a random buffer that checkpoints do not hold",
+                f"{kind.title} has a tensor that requires a gradient but is no parameter",
+                where=kind.source,
+                got=name,
+                fix="make nn.Parameter the outermost call, as in nn.Parameter(0.5 * torch.ones(size))",
+            )
+        if name not in first or not value.nan_to_num().equal(first[name].nan_to_num()):
+            raise ConfigError(
+                f"{kind.title} has a random buffer or attribute that checkpoints do not hold",
                 where=kind.source,
                 got=f"{name} ({value.dtype})",
-                fix="register it without persistent=False, as a float32 or int64 tensor",
+                fix="use register_buffer without persistent=False, with a float32 or int64 tensor",
             )
+
+
+def _list_constants(module: nn.Module) -> dict[str, Tensor]:
+    """Return the buffers that are not stored, and the tensors in plain attributes."""
+    found = {place.path: place.value for place in list_places(module) if not place.is_stored}
+    for path, part in module.named_modules():
+        if part._forward_pre_hooks:  # as weight_norm's, which computes its attribute anew for every call
+            continue
+        for name, value in vars(part).items():
+            if isinstance(value, Tensor) and not value.is_meta:
+                found[f"{path}.{name}".lstrip(".")] = value
+    return found
 
 
 def _describe(part: object) -> str:
