@@ -48,6 +48,25 @@ def test_a_hung_training_ends_and_its_loss_is_named(tmp_path, monkeypatch, capsy
     assert "train: it has lost 9 steps that it had not saved" in capsys.readouterr().out
 
 
+def test_the_signal_of_cancel_lets_a_training_save_that_its_mark_has_stopped(tmp_path, monkeypatch):
+    def on_change(_):
+        folder = folders_of(str(tmp_path))["train"]
+        if storage.list_names(folder.at("status")):
+            storage.write_atomic(folder.at("cancelled.json"), b"{}")
+
+    def signal_once(*_):
+        monkeypatch.undo()
+        signal.raise_signal(signal.SIGINT)
+
+    monkeypatch.setattr(stopping._log, "warning", signal_once)
+    recipe = Recipe(
+        name="stop", inputs={}, jobs=(Job(name="train", entry="slow_saver.train", layout="gang"),)
+    )
+    with pytest.raises(KeyboardInterrupt):
+        run_recipe(recipe, str(tmp_path), processes.ProcessesExecutor(1), on_change=on_change)
+    assert [each["outcome"] for each in folders_of(str(tmp_path))["train"].attempts()] == ["stopped"]
+
+
 def test_a_training_in_the_driver_saves_too(tmp_path, monkeypatch):
     assert interrupt(tmp_path / "once", LocalExecutor(), num_signals=1)["outcome"] == "stopped"
     monkeypatch.setattr(stopping, "REPEAT_SECONDS", 0.0)

@@ -202,7 +202,7 @@ def end_failed_gang(launch: Launch, processes: Sequence[BaseProcess]) -> None:
 
 
 def stop_tasks(started: Sequence[tuple[Launch, Sequence[BaseProcess]]]) -> None:
-    """Ask the processes of launches to stop, and kill those that do not; Ctrl-C kills them at once."""
+    """Ask the processes of launches to stop, and kill those that do not, at once after a second Ctrl-C."""
     everyone = [process for _, processes in started for process in processes]
     deadline = time.monotonic() + _GRACE_SECONDS
     try:

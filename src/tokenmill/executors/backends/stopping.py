@@ -5,6 +5,7 @@ import functools
 import logging
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -47,7 +48,21 @@ def _describe_wait(folder: JobFolder, advice: str = _SECOND_CTRL_C) -> str:
 
 
 def wait_for_stop(launch: Launch, is_working: Callable[[], bool], deadline: float) -> None:
-    """Wait for tasks that were asked to stop: until a monotonic ``deadline``, a training for longer."""
+    """Wait for tasks that were asked to stop: until a monotonic ``deadline``, a training for longer.
+
+    Only a second interrupt ends the wait. The first may come during it, since ``cancel`` marks the jobs
+    before it signals the driver.
+    """
+    was_interrupted = isinstance(sys.exc_info()[1], KeyboardInterrupt)
+    try:
+        _wait(launch, is_working, deadline)
+    except KeyboardInterrupt:
+        if not was_interrupted:
+            _wait(launch, is_working, deadline)
+        raise
+
+
+def _wait(launch: Launch, is_working: Callable[[], bool], deadline: float) -> None:
     is_extended = False
     while is_working():
         if not is_extended and _has_steps(launch.folder, launch.token):
