@@ -62,6 +62,8 @@ class Plain(nn.Module):
             self.gate.register_hook(torch.zeros_like)
         if fault == "plain tensor":
             self.mask = torch.ones(3)
+        if fault == "sparse attribute":
+            self.projection = torch.randn(3).to_sparse()
         if fault == "random attribute":
             self.projection = torch.randn(3)
         if fault == "scaled parameter":

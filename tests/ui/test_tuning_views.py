@@ -34,7 +34,9 @@ def note(title, *sentences):
 def describe_choice():
     """The note that a tuning writes, since the view reads the values from its words."""
     config = OfflineConfig().chosen(num_examples=400, hidden_size=4096)
-    method = SimpleNamespace(_config=config, _train=range(400), num_steps=100, _task=Mock())
+    method = SimpleNamespace(
+        _config=config, _train=range(400), _heldout=range(6), num_steps=100, _task=Mock()
+    )
     method._task.job.name = "sft"
     Offline._report_choice(method)
     return note(*method._task.report.note.call_args.args)

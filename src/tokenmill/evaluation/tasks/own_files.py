@@ -33,7 +33,7 @@ __all__: list[str] = []
 _YAML = (".yaml", ".yml")
 _ROW_FORMAT = r"\.((jsonl?|csv|tsv)(\.(gz|zst|bz2|xz))?|parquet|arrow|xlsx)"
 _SPLITS = ("", r"\.test", r"\.\d{1,5}", r"\.validation", r"\.dev")
-"""What may follow a task's name. Only the first that exists is scored, so that splits are not pooled."""
+"""Suffixes of a task's name. Only the first that exists is scored, so that splits are not pooled."""
 _log = logging.getLogger("tokenmill.driver")
 
 

@@ -135,7 +135,7 @@ def _list_constants(module: nn.Module) -> dict[str, Tensor]:
             continue
         for name, value in vars(part).items():
             if isinstance(value, Tensor) and not value.is_meta:
-                found[f"{path}.{name}".lstrip(".")] = value
+                found[f"{path}.{name}".lstrip(".")] = value.to_dense()  # sparse ones cannot be compared
     return found
 
 
