@@ -96,7 +96,8 @@ def _alone(sizes: TransformerConfig, task: Task) -> Iterator[list[session.Sessio
             source.read = lambda name, offset=None, shape=(1, sizes.hidden_size): read(name, offset, shape)
         return source
 
-    def hand_over(_: object, updater: Updater, *__: object) -> None:
+    def hand_over(_: object, method: loop.Method, *__: object) -> None:
+        updater = method.updaters[0]
         collections.deque(TunedWeights(updater.model, updater.held()).merged(), maxlen=0)
 
     def keep(*arguments: Any) -> session.Session:

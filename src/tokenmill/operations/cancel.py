@@ -228,6 +228,8 @@ class _Cancellation:
         fix = f"tasks that run stop by themselves, and queued ones as they start; see tokenmill status {run}"
         if owners := sorted({job.owner for job in jobs}):
             fix += f". {' or '.join(owners)} can end them at once with tokenmill cancel {run}"
+        elif self._is_whole_run and (driver := driver_of(self._run_url)) and is_on_this_machine(driver):
+            fix += ". A training may still be saving its checkpoint, which a second cancel would lose"
         return JobError(
             "the cancellation is recorded, but not everything has ended",
             where=self._run_url,
