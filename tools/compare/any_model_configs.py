@@ -96,9 +96,11 @@ def find_class(config: Any) -> Any:
     return multimodal[type(config)] if type(config) in multimodal else causal[type(config)]
 
 
-def build_small_model(name: str, vocab_size: int, end_id: int) -> Any:
+def build_small_model(name: str, vocab_size: int, end_id: int, norm_eps: float | None = None) -> Any:
     """Return a model whose weights are large enough for every part to show in its logits."""
     config = build_small_config(name, vocab_size, end_id)
+    if norm_eps is not None:
+        config.get_text_config().rms_norm_eps = norm_eps
     model_class = find_class(config)
     with torch.device("meta"):
         if (size := model_class(copy.deepcopy(config)).num_parameters()) > MAX_PARAMETERS:

@@ -47,6 +47,9 @@ MAX_BFLOAT16_SHARE = 0.5
 """Of the distance by which a plain loop moves the log-probabilities. Without an update the share is 1."""
 _MIN_CHANGE_SHARE = 0.01
 """A tensor's change counts as at least this share of the largest, since some gradients are only noise."""
+_BFLOAT16_NORM_EPS = dict.fromkeys(("gemma4", "qwen3_5", "qwen3_5_moe", "qwen3_next"), 0.01)
+"""Their small heads give norms inputs near zero, whose gradients rounding changes as a whole. With the
+published 1e-6, transformers' own gradient in bfloat16 is off by 0.3 to 5 times its size."""
 _LEARNING_RATE = 0.02
 _SGD = {"kind": "torch.optim.SGD", "weight_decay": 0.0}
 _EXPORT = "tokenmill.training.checkpointing.pretrained.run_export"
@@ -115,7 +118,7 @@ class Steps:
         decoding: how the imported model runs, once ``import_model`` has seen it.
     """
 
-    def __init__(self, name: str, material: Material, folder: Path) -> None:
+    def __init__(self, name: str, material: Material, folder: Path, norm_eps: float | None = None) -> None:
         self._name = name
         self._material = material
         self._folder = folder
@@ -125,7 +128,7 @@ class Steps:
         self._failure = ""
         self.decoding = ""
         try:
-            self._model = build_small_model(name, SIZES["vocab_size"], material.end_id)
+            self._model = build_small_model(name, SIZES["vocab_size"], material.end_id, norm_eps)
             self._before = _score(self._model, material.ids)
             self._model.save_pretrained(self._published)
         except Exception as error:  # the plan must then refuse the type's default config
@@ -300,6 +303,11 @@ class Steps:
 
     def round(self) -> str:
         """Two steps in bfloat16 have nearly the losses and updates of a plain loop, and the model decodes."""
+        if norm_eps := _BFLOAT16_NORM_EPS.get(self._name):
+            return Steps(self._name, self._material, self._folder / "damped", norm_eps)._round()
+        return self._round()
+
+    def _round(self) -> str:
         rate = _LEARNING_RATE / 10  # small random models with linear attention amplify the rounding of a step
         run = self._run(
             "bfloat16", str(self._published), {"num_steps": 2, "dtype": "bfloat16", "learning_rate": rate}
@@ -311,7 +319,7 @@ class Steps:
         share = self._measure_share(exported, expected)
         judge = "float32"
         if share > MAX_BFLOAT16_SHARE:
-            # Rounding can change a gradient as a whole: transformers' own Qwen3-Next is off by more than 1.
+            # Rounding can change a gradient as a whole, as when it changes which tokens attention selects.
             share = self._measure_share(exported, self._train_plainly(run, 2, rate, in_bfloat16=True)[0])
             judge = "bfloat16"
         detail = f"scores off by {share:.2f} of their change in a plain loop in {judge}"
