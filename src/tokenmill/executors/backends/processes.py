@@ -16,6 +16,7 @@ from dataclasses import replace
 from multiprocessing.process import BaseProcess
 
 from tokenmill import storage
+from tokenmill.environment import set_defaults, variable
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.backends.gpus import GpuIds, GpuPool
@@ -40,6 +41,8 @@ from tokenmill.executors.worker import (
 
 __all__ = ["ProcessesExecutor", "end_processes", "has_failed", "process_main", "start_tasks"]
 
+_SPIN_COUNT = 10_000
+"""GNU OpenMP's default is 300,000."""
 _GRACE_SECONDS = 10.0
 _LOST_SECONDS = 1.0
 """Grace period for the peers of a rank that failed: they can only wait for it."""
@@ -166,6 +169,7 @@ def process_main(job_url: str, place: TaskPosition, output: str, parent: int, gp
     stop.install_handlers()
     try:
         folder = JobFolder(job_url)
+        _limit_spinning(folder.job)
         install_secrets(folder)
         log_to_stdout()
         collect_less_often()
@@ -173,6 +177,15 @@ def process_main(job_url: str, place: TaskPosition, output: str, parent: int, gp
     except TokenmillError as error:
         print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
         sys.exit(EXIT_FAILED)
+
+
+def _limit_spinning(job: Job) -> None:
+    """Let the threads of a job sleep soon while they wait; OpenMP reads this when torch is loaded.
+
+    A thread that spins takes the core from the one that it waits for, once any other program is busy.
+    """
+    if job.resources.threads and not variable("OMP_WAIT_POLICY"):
+        set_defaults({"GOMP_SPINCOUNT": str(_SPIN_COUNT)})
 
 
 def _interrupt(processes: Sequence[BaseProcess]) -> None:
