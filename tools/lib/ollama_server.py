@@ -25,7 +25,7 @@ _START_SECONDS = 60
 def require_programs(parser: argparse.ArgumentParser) -> None:
     """Exit unless Ollama and llama.cpp's quantizer are installed."""
     if missing := [name for name in ("ollama", "llama-quantize") if not shutil.which(name)]:
-        parser.error(f"not in PATH: {', '.join(missing)}; conda install -c conda-forge ollama llama.cpp")
+        parser.error(f"not in PATH: {', '.join(missing)}; see --help for their installation")
 
 
 class Ollama:
