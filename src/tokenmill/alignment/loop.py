@@ -406,6 +406,7 @@ def write_model(
     if model.state.context_len:
         options["seq_len"] = model.state.context_len
     extra: dict[str, Any] = {"config": options, "tokenizer_sha256": session.tokenizer.sha256}
+    extra["vocabulary_sha256"] = session.tokenizer.vocabulary_sha256
     extra |= layer_code(model.state.model)
     if tuning:
         extra[TUNING_KEY] = tuning

@@ -68,7 +68,10 @@ class Session:
         source = checkpoint.open_pieces(pieces or self.task.inputs(name))
         sha256 = source.state.extra.get("tokenizer_sha256", self.tokenizer.sha256)
         vocab_size = source.state.model["vocab_size"]
-        if sha256 != self.tokenizer.sha256 or vocab_size < self.tokenizer.vocab_size:
+        is_same = sha256 == self.tokenizer.sha256
+        if name == "teacher" and not is_same:  # it reads ids and never text, so only their meaning matters
+            is_same = source.state.extra.get("vocabulary_sha256") == self.tokenizer.vocabulary_sha256
+        if not is_same or vocab_size < self.tokenizer.vocab_size:
             raise IdentityError(
                 "a model of another tokenizer",
                 where=f"input {name}: {source.url}",

@@ -112,10 +112,19 @@ def _read_files(
     summary = read_model(stored, implementation)
     tokenizer = None
     if summary.tokenizer_sha256:
-        tokenizer = Vocabulary(where=stored.url, sha256=summary.tokenizer_sha256)
+        tokenizer = Vocabulary(
+            where=stored.url,
+            sha256=summary.tokenizer_sha256,
+            find_vocabulary_sha256=lambda: summary.vocabulary_sha256,
+        )
     with contextlib.suppress(TokenmillError):  # the sizes are of use without the tokenizer
         if own := load_own_tokenizer(stored):
-            tokenizer = Vocabulary(where=stored.url, size=own.vocab_size, sha256=own.sha256)
+            tokenizer = Vocabulary(
+                where=stored.url,
+                size=own.vocab_size,
+                sha256=own.sha256,
+                find_vocabulary_sha256=lambda: own.vocabulary_sha256,
+            )
             if stored.kind == "gguf":  # ``tokenizer_at`` cannot read these
                 tokenizer = replace(tokenizer, load=lambda: own)
     return KnownModel(

@@ -106,6 +106,8 @@ class ModelSummary:
     """The digest of the tokenizer that a checkpoint names. For other kinds, see ``load_own_tokenizer``."""
     has_new_tokens: bool = False
     """Whether a checkpoint has added tokens that no training has seen yet."""
+    vocabulary_sha256: str = ""
+    """The digest of that tokenizer's mapping of ids to tokens, if the checkpoint records it."""
 
 
 def find_model(files: Mapping[str, str]) -> StoredModel | None:
@@ -240,6 +242,7 @@ def read_model(model: StoredModel, implementation: str = "auto") -> ModelSummary
         sizes=state.model,
         seq_len=state.context_len,
         tokenizer_sha256=state.extra.get("tokenizer_sha256", ""),
+        vocabulary_sha256=state.extra.get("vocabulary_sha256", ""),
         has_new_tokens=NEW_TOKENS_KEY in state.extra,
     )
 

@@ -48,6 +48,18 @@ class Vocabulary:
     """Whether that job chooses the size by the amount of text."""
     load: Callable[[], Tokenizer] | None = field(default=None, compare=False, repr=False)
     """Reads the tokenizer itself; None if it does not exist yet, or only its digest is known."""
+    find_vocabulary_sha256: Callable[[], str] | None = field(default=None, compare=False, repr=False)
+    """Gives ``Tokenizer.vocabulary_sha256`` where there is no ``load``; empty if it is unknown."""
+
+    def has_same_ids(self, other: "Vocabulary") -> bool:
+        """Return whether both are known to map the same ids to the same tokens."""
+        digests = set()
+        for each in (self, other):
+            if each.find_vocabulary_sha256:
+                digests.add(each.find_vocabulary_sha256())
+            else:
+                digests.add(each.load().vocabulary_sha256 if each.load else "")
+        return len(digests) == 1 and "" not in digests
 
     def differs(self, other: "Vocabulary") -> bool:
         """Return whether these are two tokenizers; one that is yet to be trained equals no other."""

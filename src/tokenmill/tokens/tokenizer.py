@@ -142,6 +142,12 @@ class Tokenizer:
         """Identity of the tokenizer: SHA-256 of its file, in hexadecimal."""
         return hashlib.sha256(self.data).hexdigest()
 
+    @property
+    def vocabulary_sha256(self) -> str:
+        """SHA-256 of the mapping of ids to tokens, which stays when the file is saved again."""
+        pairs = sorted((number, token) for token, number in self._tokenizer.get_vocab(True).items())
+        return hashlib.sha256(storage.dump_json(pairs)).hexdigest()
+
     def backend(self) -> Any:
         """A new ``tokenizers.Tokenizer`` without truncation and padding; it reads special tokens as such."""
         made = tokenizers_package().Tokenizer.from_str(self.data.decode())

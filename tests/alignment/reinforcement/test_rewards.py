@@ -1,23 +1,30 @@
 """Functions, checkers and judges give numbers, say that they have none, or fail with a message."""
 
+import asyncio
+import functools
 import json
 import math
 from collections import Counter
 
 import numpy as np
 import pytest
+from lib.reward_forms import COMPLETIONS, RESPONSE_TEMPLATE, TEMPLATE, build_tokenizer
 from served import serving
 
+from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.reinforcement.episodes import Episode
 from tokenmill.alignment.reinforcement.rewards import (
     CheckerReward,
     FunctionReward,
     JudgeReward,
     LengthReward,
     RewardSample,
+    samples_of,
 )
 from tokenmill.errors import ConfigError, EndpointError, TrainingError
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.inference.configs import EndpointConfig
+from tokenmill.tokens.tokenizer import Tokenizer
 
 
 def sample(text, **columns):
@@ -38,6 +45,9 @@ def test_a_function_gets_what_trl_gives(reward_of):
     reward = reward_of(lambda **given: seen.update(given) or np.array([1, 2]))
     assert reward.scores([sample("a", level=3), sample("b", prompt=messages)]) == [1.0, 2.0]
     completions = ["a", [{"role": "assistant", "content": "b"}]]
+    assert seen.pop("trainer_state").global_step == 0
+    assert callable(seen.pop("log_metric"))
+    assert callable(seen.pop("log_extra"))
     assert seen == {
         "prompts": ["why?", messages],
         "completions": completions,
@@ -54,6 +64,7 @@ def test_a_function_gets_what_trl_gives(reward_of):
         (lambda **_: 1.0, "must return a list"),
         (lambda **_: [1, 2], "must return a list"),
         (lambda **_: 1 / 0, r"(?s)ZeroDivisionError.*test_rewards.py line"),
+        (lambda log_extra, **_: log_extra("a", [1, 2]), "a value for each answer"),
         (lambda text: [1], "takes completion_ids, completions, prompts"),
     ],
 )
@@ -115,3 +126,90 @@ def test_a_judge_rates_or_does_not_or_is_down(monkeypatch):
         np.testing.assert_equal(judge.scores(samples), [1, 0.25, math.nan, math.nan])
     with pytest.raises(EndpointError):
         judge.scores(samples)
+
+
+def test_a_function_that_names_all_its_arguments_gets_no_others(reward_of):
+    def named(prompts, completions, completion_ids, level):
+        return level
+
+    @functools.wraps(named)
+    def decorated(*arguments, **columns):
+        return named(*arguments, **columns)
+
+    def scheduled(prompts, completions, completion_ids, level, trainer_state):
+        return [level[0] + trainer_state.global_step]
+
+    for function in (named, decorated, scheduled):
+        assert reward_of(function).scores([sample("a", level=3)]) == [3]
+
+
+def test_async_functions_share_a_loop_that_outlasts_their_errors(reward_of):
+    loops = []
+
+    async def waits(completions, **_):
+        loops.append(asyncio.get_running_loop())
+        if completions == ["exit"]:
+            raise SystemExit
+        return [1 / len(text) for text in completions]
+
+    reward = reward_of(waits)
+    for text, words in (("", r"(?s)ZeroDivisionError.*test_rewards.py line"), ("exit", "SystemExit")):
+        with pytest.raises(TrainingError, match=words):
+            reward.scores([sample(text)])
+    assert reward.scores([sample("ab")]) == [0.5]
+    assert len(set(loops)) == 1
+
+
+@pytest.mark.parametrize("described", [{}, {"response_template": RESPONSE_TEMPLATE}])
+def test_special_tokens_keep_reasoning_and_answer_apart(reward_of, described):
+    backend = build_tokenizer()
+    config = {"eos_token": "</s>", "chat_template": TEMPLATE, **described}
+    files = {"tokenizer_config.json": json.dumps(config).encode()}
+    tokenizer = Tokenizer(backend.to_str().encode(), files=files)
+    answers = [Answer(backend.encode(COMPLETIONS[0]).ids)]
+    prompts = ("why?", [{"role": "user", "content": "why?"}])
+    seen = {}
+    reward_of(lambda **given: seen.update(given) or [0, 0]).scores(
+        samples_of([Example([9], answers, {"prompt": each}) for each in prompts], tokenizer)
+    )
+    message = {"role": "assistant", "content": "7 it is", "reasoning_content": "Perhaps 4"}
+    assert seen["completions"] == ["[THINK]Perhaps 4[/THINK]7 it is", [message]]
+
+
+def test_a_later_row_of_another_type_is_counted_and_not_made_a_text(caplog):
+    counts = Counter()
+    samples = [sample("7", answer={"value": 7}), sample("7", answer=7)]
+    np.testing.assert_equal(CheckerReward().scores(samples, counts), [math.nan, 1])
+    assert counts == {"unreadable_row": 1}
+    assert "dict {'value': 7}" in caplog.text
+
+
+def test_a_judge_that_reasons_reads_columns_and_turns(monkeypatch):
+    requests = []
+
+    def chat(asked):
+        requests.append(asked)
+        if asked["max_tokens"] < 200:
+            return {"choices": [{"message": {"content": '<think>{"score": 1}?'}, "finish_reason": "length"}]}
+        content = '<think>{"score": 1}? No.</think>{"score": 9}'
+        return {"choices": [{"message": {"content": content}, "finish_reason": "stop"}]}
+
+    monkeypatch.setattr("served.chat", chat)
+    turns = [{"role": "tool", "content": "7"}, {"role": "assistant", "content": "7."}]
+    episode = Episode(prompt=[], messages=[turns[0], {**turns[1], "reasoning_content": "secret"}])
+    with serving() as server:
+        endpoint = EndpointConfig(base_url=f"http://127.0.0.1:{server.server_port}/v1", model="toy")
+        judge = functools.partial(JudgeReward, endpoint=endpoint)
+        assert judge().scores([sample("7.")._replace(episode=episode)]) == [1]
+        assert json.loads(requests[-1]["messages"][1]["content"])["turns"] == turns
+        counts, options = Counter(), {"enable_thinking": False}
+        templated = judge(template="{{ prompt }} {{ answer }} {{ completion }}", chat_template_kwargs=options)
+        scores = templated.scores([sample("{{ answer }}", answer=["{% x"]), sample("a")], counts)
+        np.testing.assert_equal(scores, [1, math.nan])
+        assert requests[-1]["messages"][1]["content"] == 'why? ["{% x"] {{ answer }}'
+        assert requests[-1]["chat_template_kwargs"] == options
+        np.testing.assert_equal(judge(max_tokens=32).scores([sample("a")], counts), [math.nan])
+        assert counts == {"unreadable_row": 1, "judge_truncated": 1}
+    for template, words in (("{{ completion", "does not parse"), ("{{ answer }}", "would not see")):
+        with pytest.raises(ConfigError, match=words):
+            judge(template=template)

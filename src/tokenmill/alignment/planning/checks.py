@@ -5,6 +5,7 @@ from tokenmill.alignment.configs import ModelOptions, TuningConfig
 from tokenmill.alignment.examples import tokenizer_sha256_of
 from tokenmill.alignment.lora import with_default_layers
 from tokenmill.alignment.new_tokens import check_new_rows
+from tokenmill.alignment.reinforcement.reward_trial import read_rows_at, try_rewards
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.origins import check_ids, config_at, model_at, naming_job
 from tokenmill.tokens.origins import Vocabulary, check_same, tokenizer_at
@@ -24,8 +25,11 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
     Raises:
         ConfigError: the inputs belong to several tokenizers, or the tokenizer has ids that a model lacks.
         FormatError: the tokenizer or a file of examples is damaged, or the model can have no adapter.
+        InputError: the job's rewards cannot read the first rows.
     """
     _check_whole_models(config, request)
+    with naming_job(request.job):
+        try_rewards(config, read_rows_at(request.origins.get("examples")))
     warnings = [*_check_lora(config, request), *_check_rules(config, request)]
     with naming_job(request.job):
         warnings += check_optimizer(config.optimizer) if isinstance(config, TuningConfig) else ()
@@ -37,6 +41,8 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
     others["examples"] = _find_tokenizer_of_examples(request.origins.get("examples"))
     for name, other in others.items():
         if other is None or not other.differs(tokenizer):
+            continue
+        if name == "teacher" and other.has_same_ids(tokenizer):
             continue
         if other.sha256 and tokenizer.sha256:
             check_same([(name, other), ("tokenizer", tokenizer)], job=request.job)

@@ -13,6 +13,7 @@ import statistics
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -34,6 +35,7 @@ from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 from tokenmill.alignment.reinforcement.rewards import Rewards, RewardSample, samples_of
 from tokenmill.alignment.reinforcement.rollouts import RolloutQueue
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, can_sample, sample, with_answers
+from tokenmill.alignment.reinforcement.teacher import score_by_teacher
 from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.verdict.assessor import Subject
@@ -92,6 +94,7 @@ class OnPolicy:
         )
         self.num_steps = config.steps_for(len(self._train) * config.num_samples)
         self._rewards, self._reference = Rewards(config.rewards, session), None
+        self._set_progress(0)
         self._offloads = config.offload is True or (session.fit is not None and session.fit.setup.offload)
         role = Role(temperature=config.temperature)
         inputs = [name for name, pieces in session.task.shard.inputs.items() if pieces]
@@ -126,6 +129,7 @@ class OnPolicy:
             for buckets in (each for updater in self.updaters for each in updater.model.buckets):
                 buckets.release()
             release_freed_memory()
+        self._set_progress(step - 1)
         examples, rewards_pk, metrics = self._collect(step)
         with task.doing("scoring", f"the scoring of step {step}", measure_work(examples)):
             samples = samples_of(examples, self._session.tokenizer)
@@ -147,7 +151,12 @@ class OnPolicy:
             task.pace.resize(measure_work(examples) * statistics.fmean(is_kept))
             mean = statistics.fmean(float(each.rewards(config.beta).sum()) for each in batch)
             self.state["mean_return"] = ((earlier or 0.0) * (step - 1) + mean) / step
+        self._set_progress(step)
         return metrics
+
+    def _set_progress(self, step: int) -> None:
+        steps_per_epoch = len(self._train) * self._config.num_samples / self._config.batch_size
+        self._rewards.set_progress(step, self.num_steps, steps_per_epoch)
 
     def evaluate(self) -> dict[str, float]:
         """Mean reward of one answer to each held-out prompt, and its KL to a teacher."""
@@ -215,7 +224,8 @@ class OnPolicy:
         is_steady = all(each.kind in ("model", "length") for each in self._config.rewards)
         size = measure_work(examples) if is_steady else math.inf
         with self._session.task.doing("rewards", "the computation of rewards", size):
-            return self._rewards(examples)
+            rewards_pk, means = self._rewards(examples)
+        return rewards_pk, means | self._rewards.take_logged_metrics()
 
     def _sample(self, step: int, number: int) -> tuple[list[Example], int]:
         """Prompts of a batch with answers, and the steps by which the policy that wrote them is behind."""
@@ -344,9 +354,9 @@ class OnPolicy:
     def _experience(
         self, examples: Sequence[Example], rewards_pk: Tensor, *, is_stale: bool, is_heldout: bool = False
     ) -> list[Experience]:
-        def score(model: ExampleModel) -> list[Tensor]:
+        def score(model: ExampleModel, read: Sequence[Example] = examples) -> list[Tensor]:
             with evaluation_mode(model.chunks if is_heldout else ()):
-                return model.outputs(examples)
+                return model.outputs(read)
 
         # Decoding rounds otherwise than training. The log-probabilities of vLLM only give importance weights.
         is_rounded = self._session.options.dtype == "bfloat16" and not is_stale
@@ -358,7 +368,7 @@ class OnPolicy:
         if self._config.beta or self._distills:
             model = self._reference or self._policy
             with model.loaded() if self._reference else model.without_adapters():
-                reference = score(model)
+                reference = score_by_teacher(partial(score, model), examples, model.config.vocab_size, old)
         if self._config.has_values:
             values = score(self.updaters[1].model)
         return list(map(Experience, rewards_pk.flatten().tolist(), old, reference, values))
@@ -392,7 +402,13 @@ class OnPolicy:
         if step in (1, self.num_steps) or step % config.samples_every_steps == 0:
             shown = zip(samples[:_NUM_SHOWN], batch, strict=False)
             found["samples"] = [
-                {"prompt": s.question, "answer": s.text, "reward": e.reward} for s, e in shown
+                {
+                    "prompt": s.question,
+                    "answer": s.text,
+                    "reward": e.reward,
+                    **self._rewards.find_logged_extras(s),
+                }
+                for s, e in shown
             ]
         return found
 

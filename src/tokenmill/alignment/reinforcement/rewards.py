@@ -4,10 +4,12 @@ A reward that is unknown is NaN, never zero. Callers leave such answers out and 
 """
 
 import json
+import logging
 import math
 import re
+import statistics
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from types import SimpleNamespace
@@ -21,18 +23,27 @@ from tokenmill.alignment.planning.work import HeldModel
 from tokenmill.alignment.preferences.reward_model import scored_at_end
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
 from tokenmill.alignment.reinforcement.episodes import Episode, episodes_of, row_of
-from tokenmill.alignment.reinforcement.judge import RUBRIC, ratings
+from tokenmill.alignment.reinforcement.judge import RUBRIC, compile_template, ratings, write_case
+from tokenmill.alignment.reinforcement.reward_trial import Row, read_example_rows, try_rewards
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.weights import Role
 from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError, InputError, TrainingError
-from tokenmill.evaluation.grading.answers import TIMEOUT, check_judge, judge
-from tokenmill.evaluation.grading.rewards import call_reward
+from tokenmill.evaluation.grading.answers import PYTHON, TIMEOUT, GradedAnswer, check_judge, judge
+from tokenmill.evaluation.grading.program_tests import LAYOUTS, tests_as_text
+from tokenmill.evaluation.grading.rewards import (
+    RewardContext,
+    TrainerState,
+    call_reward,
+    check_signature,
+    find_needed_columns,
+)
 from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.parts import divide
+from tokenmill.tokens.chat.formats import reasoning_marks
 from tokenmill.tokens.chat.messages import Chat, Message
 from tokenmill.tokens.chat.parsing import final_answer, parse_reply
 from tokenmill.tokens.files import load_tokenizer
@@ -40,6 +51,7 @@ from tokenmill.tokens.prompts import conversation_ids, prompt_ids
 from tokenmill.tokens.special import CONFIG_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.parallel_model import evaluation_mode
+from tokenmill.values import added, check_range
 
 __all__ = [
     "MODEL_INPUT",
@@ -61,6 +73,10 @@ _RESERVED = re.compile("[\ufdd0-\ufdef]")
 """Unicode noncharacters, which a policy may sample and no message may hold."""
 Scores = Sequence[float | None]
 """For each answer a number; NaN if it is unknown; None if this reward does not apply to its prompt."""
+_NUM_EMPTY_PROGRAMS = 3
+"""Rows whose tests are tried with an empty program."""
+_ABSENT = object()
+_log = logging.getLogger(__name__)
 
 
 class RewardSample(NamedTuple):
@@ -77,6 +93,8 @@ class RewardSample(NamedTuple):
     """Its turns in an environment."""
     problems: Sequence[str] = ()
     """Words to count, such as ``unfinished_reasoning``."""
+    message: Mapping[str, Any] | None = None
+    """The parsed answer, where reward functions get that in place of ``text``."""
 
     @property
     def final(self) -> str:
@@ -102,12 +120,62 @@ def samples_of(examples: Sequence[Example], tokenizer: Tokenizer) -> list[Reward
             if episode is None:
                 reply = parse_reply(tokenizer, ids, prompt=example.prompt)
                 is_finished, content = ids[-1] in tokenizer.special.stop_ids, reply.message.content
-                found.append(RewardSample(row, ids, text, is_finished, content, problems=reply.problems))
+                own_text, message = _keep_reasoning_apart(tokenizer, example.prompt, ids, reply.message)
+                found.append(
+                    RewardSample(row, ids, own_text, is_finished, content, None, reply.problems, message)
+                )
             else:
                 own, content = {**row, "prompt": episode.prompt}, episode.content
                 found.append(
                     RewardSample(own, ids, text, episode.is_finished, content, episode, episode.problems)
                 )
+    return found
+
+
+def _keep_reasoning_apart(
+    tokenizer: Tokenizer, prompt: Sequence[int], ids: Sequence[int], message: Message
+) -> tuple[str, dict[str, Any] | None]:
+    """Return the text of an answer, and its message if the model describes one, as in TRL, or needs one.
+
+    It needs one if special tokens mark its reasoning. The text keeps these, or reasoning and answer would run
+    together.
+    """
+    special = tokenizer.special
+    marks = reasoning_marks(special.chat_template)
+    marked, plain = (tokenizer.decode([*prompt[-4:], *ids], skip_special=each) for each in (False, True))
+    has_lost_marks = any(
+        marked.count(each.strip()) > plain.count(each.strip()) for each in (marks.opening, marks.closing)
+    )
+    if has_lost_marks:
+        text = tokenizer.decode([token for token in ids if token not in special.stop_ids])
+    else:
+        text = tokenizer.decode(ids, skip_special=True)
+    if not has_lost_marks and not special.response_template:
+        return text, None
+    parsed = message.as_dict()
+    if message.reasoning and "thinking" in json.loads(special.response_template or "{}").get("fields", ()):
+        parsed["thinking"] = parsed.pop("reasoning_content")
+    return text, parsed
+
+
+def _read_rows(
+    read: Callable[[RewardSample], Any], samples: Sequence[RewardSample], counts: Counter[str] | None
+) -> list[Any]:
+    """Return what a reward reads for each answer; None, with a count and a warning, if its row is unfit.
+
+    The first rows were tried before the job began. An error for a later one would recur on every resume.
+    """
+    found, problem = [], ""
+    for sample in samples:
+        try:
+            found.append(read(sample))
+        except ValueError as error:
+            found.append(None)
+            problem = f"the prompt {sample.question!r:.80} is left out, since its row has {error}"
+            if counts is not None:
+                counts["unreadable_row"] += 1
+    if problem:
+        _log.warning("%s", problem)
     return found
 
 
@@ -149,7 +217,15 @@ class FunctionReward:
     def __post_init__(self) -> None:
         import_custom(self.function, "function", "function")
 
-    def scores(self, samples: Sequence[RewardSample]) -> Scores:
+    def needed_columns(self) -> set[str]:
+        """As ``ReadsRows.needed_columns``."""
+        return find_needed_columns(self.function)
+
+    def try_rows(self, rows: Sequence[Row], *, has_episodes: bool) -> None:
+        """Raise ConfigError if the function cannot take its arguments; it is not called."""
+        check_signature(self.function, set(["environments"] if has_episodes else []).union(*rows))
+
+    def scores(self, samples: Sequence[RewardSample], context: RewardContext | None = None) -> Scores:
         """Rewards of some answers; raises TrainingError if the function raises or gives no numbers."""
         answers: dict[str, list[Any]] = {"completion_ids": [list(each.ids) for each in samples]}
         answers["completions"] = list(map(_completion, samples))
@@ -157,14 +233,14 @@ class FunctionReward:
             answers["environments"] = [SimpleNamespace(**each.attributes) for each in episodes]
         rows = [each.columns for each in samples]
         texts = [each.text for each in samples]
-        return call_reward(self.function, rows, answers, texts, TrainingError, "training")
+        return call_reward(self.function, rows, answers, texts, TrainingError, "training", context)
 
 
 def _completion(sample: RewardSample) -> str | Sequence[Mapping[str, Any]]:
     if sample.episode:
         return sample.episode.messages
     is_text = isinstance(sample.columns["prompt"], str)
-    return sample.text if is_text else [{"role": "assistant", "content": sample.text}]
+    return sample.text if is_text else [sample.message or {"role": "assistant", "content": sample.text}]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -185,51 +261,99 @@ class CheckerReward:
     def __post_init__(self) -> None:
         check_judge(self.checker, Sandbox(self.sandbox))
 
-    def scores(self, samples: Sequence[RewardSample], counts: Counter[str] | None = None) -> Scores:
-        """Rewards of some answers; raises InputError if no row has the column.
+    def needed_columns(self) -> set[str]:
+        """As ``ReadsRows.needed_columns``."""
+        return {self.column.partition(".")[0]}
 
-        An answer that keeps the checker busy has no reward, and is added to ``counts``.
+    def try_rows(self, rows: Sequence[Row], *, has_episodes: bool) -> None:
+        """Raise InputError if the column is missing or of another type, or an empty program passes its tests."""
+        samples = [RewardSample(row, (), "pass", is_finished=True) for row in rows]
+        if all(self._find_value(row) is _ABSENT for row in rows):
+            what = "the rows lack the column with the right answer"
+            raise self._refusal(what, samples[0], self.column, ", ".join(rows[0]))
+        known = []
+        for sample in samples:
+            try:
+                if accepted := self._read_accepted(sample.columns):
+                    known.append((sample, accepted))
+            except ValueError as error:
+                expected = LAYOUTS if self.checker == PYTHON else "a text, a number, or a list of these"
+                what = f"the checker {self.checker} cannot read the column {self.column}"
+                raise self._refusal(what, sample, expected, str(error)) from error
+        if self.checker != PYTHON:
+            return
+        try:
+            grades = self._judge(known[:_NUM_EMPTY_PROGRAMS])
+        except ConfigError:  # a login node may lack the isolation that the job's nodes have
+            return
+        for (sample, accepted), grade in zip(known, grades, strict=False):
+            if grade.right:
+                what = f"an empty program passes the tests in the column {self.column}"
+                expected = "tests that fail without a solution; a function check must also be called"
+                raise self._refusal(what, sample, expected, f"{accepted[0]!r:.200}")
+
+    def scores(self, samples: Sequence[RewardSample], counts: Counter[str] | None = None) -> Scores:
+        """Rewards of some answers.
+
+        An answer that keeps the checker busy, or whose row is unfit, has none, and is added to ``counts``.
         """
-        known = [each for each in samples if self._accepted(each)]
-        if not any(
-            self.column.partition(".")[0] in each.columns or self.column in each.columns for each in samples
-        ):
-            raise InputError(
-                "the rows lack the column with the right answer",
-                where=f"prompt {samples[0].question!r:.80}",
-                expected=self.column,
-                got=", ".join(samples[0].columns),
-                fix="--set jobs.JOB.config.rewards.checker.column=NAME",
-            )
-        problems = [
-            Problem(
-                id="", task="", prompt_version="", query="", answers=self._accepted(each), judge=self.checker
-            )
-            for each in known
-        ]
-        texts = [_code(each.final) if self.checker == "python" else each.final for each in known]
-        grades = judge(problems, texts, Sandbox(self.sandbox))
+        by_row: dict[int, tuple[str, ...]] = {}  # the answers to a prompt share tests, which may be large
+
+        def read(sample: RewardSample) -> tuple[str, ...]:
+            if id(sample.columns) not in by_row:
+                by_row[id(sample.columns)] = self._read_accepted(sample.columns)
+            return by_row[id(sample.columns)]
+
+        accepted = _read_rows(read, samples, counts)
+        grades = self._judge([pair for pair in zip(samples, accepted, strict=True) if pair[1]])
         if counts is not None:
             counts.update(each.remark for each in grades if each.remark == TIMEOUT)
         judged = (math.nan if each.remark == TIMEOUT else float(each.right) for each in grades)
-        return [next(judged) if self._accepted(each) else math.nan for each in samples]
+        return [next(judged) if each else math.nan for each in accepted]
 
-    def _accepted(self, sample: RewardSample) -> tuple[str, ...]:
-        value: Any = sample.columns
-        for key in [self.column] if self.column in value else self.column.split("."):
-            value = value.get(key) if isinstance(value, Mapping) else None
-        values = [each for each in (value if isinstance(value, list) else [value]) if each not in (None, "")]
-        # tables with gaps store 72 as 72.0
-        texts = tuple(
-            f"{Decimal(str(each)):f}".removesuffix(".0") if isinstance(each, float) else str(each)
-            for each in values
+    def _judge(self, pairs: Sequence[tuple[RewardSample, tuple[str, ...]]]) -> list[GradedAnswer]:
+        problems = []
+        for sample, accepted in pairs:
+            prompt = sample.columns["prompt"]
+            # A prompt that begins a function is part of the program, as in evaluation.
+            query = prompt if isinstance(prompt, str) and "def " in prompt else ""
+            problems.append(
+                Problem(id="", task="", prompt_version="", query=query, answers=accepted, judge=self.checker)
+            )
+        return judge(problems, [sample.final for sample, _ in pairs], Sandbox(self.sandbox), is_chat=True)
+
+    def _find_value(self, row: Row) -> Any:
+        value: Any = row
+        for key in [self.column] if self.column in row else self.column.split("."):
+            value = value.get(key, _ABSENT) if isinstance(value, Mapping) else _ABSENT
+        return value
+
+    def _read_accepted(self, row: Row) -> tuple[str, ...]:
+        """Return the right answers of a row, or its tests; raises ValueError for a value of another type."""
+        value = self._find_value(row)
+        if value is None or value is _ABSENT:
+            return ()
+        if self.checker == PYTHON:
+            tests = tests_as_text(value, row)
+            return (tests,) if tests else ()
+        texts = []
+        for each in value if isinstance(value, list) else [value]:
+            if isinstance(each, float):  # tables with gaps store 72 as 72.0
+                texts.append(f"{Decimal(str(each)):f}".removesuffix(".0"))
+            elif isinstance(each, str | int):
+                texts.append(str(each))
+            elif each is not None:
+                raise ValueError(f"{type(each).__name__} {each!r:.100}")
+        return tuple(filter(None, texts))
+
+    def _refusal(self, what: str, sample: RewardSample, expected: str, got: str) -> InputError:
+        return InputError(
+            what,
+            where=f"prompt {sample.question!r:.80}",
+            expected=expected,
+            got=got,
+            fix="--set jobs.JOB.config.rewards.checker.column=NAME",
         )
-        return ("\n".join(texts),) if texts and self.checker == "python" else texts
-
-
-def _code(text: str) -> str:
-    """The first fenced block of a text, or all of it."""
-    return text.split("```")[1].partition("\n")[2] if "```" in text else text
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -243,10 +367,53 @@ class JudgeReward:
     """Its server, which has OpenAI's chat API with JSON schemas."""
     rubric: str = RUBRIC
     """The instruction, which asks for a score from 1 to 9."""
+    template: str = added("")
+    """Jinja template of the message that is rated, with the row's columns, ``prompt``, ``completion`` and
+    ``turns``. Empty: question, turns and answer as JSON."""
+    max_tokens: int = added(2048)
+    """Limit of the judge's reply, with its reasoning."""
+    chat_template_kwargs: Mapping[str, Any] | None = added(None)
+    """Options for the judge's chat template, such as ``{enable_thinking: false}``."""
 
-    def scores(self, samples: Sequence[RewardSample]) -> Scores:
-        """Rewards of some answers; raises EndpointError if the judge is down."""
-        return ratings(self.endpoint, self.rubric, [(each.question, each.final) for each in samples])
+    def __post_init__(self) -> None:
+        check_range(self, "max_tokens", above=0, finite=True)
+        self.needed_columns()  # refuses a template that does not parse
+
+    def needed_columns(self) -> set[str]:
+        """As ``ReadsRows.needed_columns``."""
+        return set(compile_template(self.template)[1]) if self.template else set()
+
+    def try_rows(self, rows: Sequence[Row], *, has_episodes: bool) -> None:
+        """Raise InputError if the template fits none of the rows; the judge is not asked."""
+        problems = []
+        for row in rows:
+            try:
+                self._write_case(RewardSample(row, (), "an answer", is_finished=True))
+            except ValueError as error:
+                problems.append(str(error))
+        if len(problems) == len(rows):
+            raise InputError(
+                "the judge's template does not fit the rows",
+                where="rewards.judge.template",
+                expected=f"the variables completion, turns, {', '.join(rows[0])}",
+                got=problems[0],
+                fix="--set 'jobs.JOB.config.rewards.judge.template=TEXT', with these variables",
+            )
+
+    def _write_case(self, sample: RewardSample) -> str:
+        turns = sample.episode.messages if sample.episode else ()
+        return write_case(self.template, sample.columns, sample.question, sample.final, turns)
+
+    def scores(self, samples: Sequence[RewardSample], counts: Counter[str] | None = None) -> Scores:
+        """Rewards of some answers; raises EndpointError if the judge is down. ``counts`` gets problems."""
+        counts = Counter() if counts is None else counts
+        options: dict[str, Any] = {"max_tokens": self.max_tokens}
+        if self.chat_template_kwargs:
+            options["chat_template_kwargs"] = dict(self.chat_template_kwargs)
+        cases = _read_rows(self._write_case, samples, counts)
+        known = [case for case in cases if case is not None]
+        rated = iter(ratings(self.endpoint, self.rubric, known, options, counts))
+        return [math.nan if case is None else next(rated) for case in cases]
 
 
 Reward = ModelReward | LengthReward | FunctionReward | CheckerReward | JudgeReward
@@ -288,6 +455,11 @@ class Rewards:
         for reward in rewards:
             if isinstance(reward, CheckerReward) and reward.checker == "python":
                 Sandbox(reward.sandbox).find_isolation()  # refuses before anything is sampled
+        files = {piece.name: piece.url for piece in session.task.inputs("examples")}
+        try_rewards(session.options, read_example_rows(files))
+        self._state = TrainerState(is_world_process_zero=session.task.rank == 0)
+        self._logged_metrics: dict[str, list[float]] = {}
+        self._logged_extras: dict[tuple[str, tuple[int, ...]], dict[str, Any]] = {}
         self.counts = Counter[str]()
         pieces = session.task.inputs(TOKENIZER_INPUT)
         self._reader = load_tokenizer(pieces, where=TOKENIZER_INPUT) if pieces else None
@@ -316,6 +488,36 @@ class Rewards:
         ]
         return torch.tensor(totals, dtype=torch.float64).view(len(examples), -1), means
 
+    def set_progress(self, step: int, num_steps: int, steps_per_epoch: float) -> None:
+        """Set the ``trainer_state`` of reward functions to that after a step, and forget what they logged."""
+        self._state = replace(
+            self._state,
+            global_step=step,
+            max_steps=num_steps,
+            epoch=step / steps_per_epoch,
+            num_train_epochs=math.ceil(num_steps / steps_per_epoch),
+        )
+        self._logged_metrics, self._logged_extras = {}, {}
+
+    def take_logged_metrics(self) -> dict[str, float]:
+        """Return the mean of each metric that functions have logged since the last call of this method."""
+        logged, self._logged_metrics = self._logged_metrics, {}
+        return {f"logged_{name}": statistics.fmean(values) for name, values in logged.items()}
+
+    def find_logged_extras(self, sample: RewardSample) -> dict[str, Any]:
+        """Return the values that functions have logged for an answer of this step."""
+        return self._logged_extras.get((sample.question, tuple(sample.ids)), {})
+
+    def _keep_logs(self, samples: Sequence[RewardSample], context: RewardContext) -> None:
+        if not self._state.max_steps:  # only a training records them
+            return
+        for name, value in context.metrics:
+            self._logged_metrics.setdefault(name, []).append(value)
+        for column, values in context.extras.items():
+            for sample, value in zip(samples, values, strict=True):
+                key = (sample.question, tuple(sample.ids))
+                self._logged_extras.setdefault(key, {})[f"logged_{column}"] = value
+
     def _scores(self, reward: Reward, examples: Sequence[Example], samples: Sequence[RewardSample]) -> Scores:
         tokenizer, everyone = self._session.tokenizer, self._session.world.everyone
         if isinstance(reward, ModelReward):
@@ -336,12 +538,22 @@ class Rewards:
             len(examples[0].answers) * n for n in divide(len(examples), everyone.size, everyone.rank)
         )
         mine, counts = samples[first:end], Counter[str]()
-        scores: Scores = []
-        if mine:
-            scores = reward.scores(mine, counts) if isinstance(reward, CheckerReward) else reward.scores(mine)
-        parts = gather_objects((scores, counts), everyone)
-        self.counts += sum((own for _, own in parts), Counter[str]())
-        return [score for own, _ in parts for score in own]
+        context = RewardContext(self._state)
+        scores: Scores
+        if not mine:
+            scores = []
+        elif isinstance(reward, FunctionReward):
+            scores = reward.scores(mine, context)
+        elif isinstance(reward, LengthReward):
+            scores = reward.scores(mine)
+        else:
+            scores = reward.scores(mine, counts)
+        found: list[float | None] = []
+        for own, own_counts, own_context in gather_objects((scores, counts, context), everyone):
+            self.counts += own_counts
+            self._keep_logs(samples[len(found) : len(found) + len(own)], own_context)
+            found += own
+        return found
 
 
 def _as_published(reader: Tokenizer, sample: RewardSample, *, is_text: bool) -> Example:

@@ -25,7 +25,9 @@ from types import MappingProxyType
 
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.grading.math_values import check_installed, compare_values
-from tokenmill.evaluation.grading.programs import chat_program
+from tokenmill.evaluation.grading.program_runs import run_tests
+from tokenmill.evaluation.grading.program_tests import LAYOUTS, Pairs, Tests, read_tests
+from tokenmill.evaluation.grading.programs import chat_program, chat_script, parse_code
 from tokenmill.evaluation.grading.sandbox import ProgramResult, Sandbox, SandboxConfig, refusal_error
 from tokenmill.evaluation.tasks.items import REPLY, Problem
 from tokenmill.tokens.chat.parsing import final_answer
@@ -292,15 +294,12 @@ def judge(
 
     Raises:
         ConfigError: a judge is unknown, or programs are not allowed to run or cannot.
+        InputError: the tests of a program have no known layout.
     """
     for name in {problem.judge for problem in problems}:
         check_judge(name, sandbox)
     pairs = list(zip(problems, map(final_answer, written), strict=True))
-    build = _chat_program_of if is_chat else program_of
-    programs = [build(problem, text) for problem, text in pairs if problem.judge == PYTHON]
-    runnable = [program for program in programs if program is not None]
-    outcomes = iter(sandbox.run_many(runnable) if sandbox and runnable else ())
-    results = (None if program is None else next(outcomes) for program in programs)
+    results = iter(_run_programs([pair for pair in pairs if pair[0].judge == PYTHON], sandbox, is_chat))
     grades = [
         _grade_program(next(results))
         if problem.judge == PYTHON
@@ -313,14 +312,41 @@ def judge(
     ]
 
 
-def program_of(problem: Problem, written: str) -> str:
-    """Test program: query, generation, then the tests in ``answers[0]``, as HumanEval (arXiv 2107.03374)."""
-    return f"{problem.query}{written}\n{problem.answers[0]}"
+def _run_programs(
+    pairs: Sequence[tuple[Problem, str]], sandbox: Sandbox | None, is_chat: bool
+) -> list[ProgramResult | None]:
+    """Return the result of the program in each answer; None for an answer without one."""
+    tests: dict[tuple[str, ...], Tests] = {}
+    programs = []
+    for problem, text in pairs:
+        key = tuple(problem.answers)
+        if key not in tests:
+            tests[key] = _read_problem_tests(problem)
+        programs.append((_find_program(problem.query, text, tests[key], is_chat), tests[key]))
+    runnable = [(program, own) for program, own in programs if program is not None]
+    results = iter(run_tests(runnable, sandbox) if sandbox and runnable else ())
+    return [None if program is None else next(results) for program, _ in programs]
 
 
-def _chat_program_of(problem: Problem, answer: str) -> str | None:
-    program = chat_program(problem.query, answer)
-    return None if program is None else f"{program}\n{problem.answers[0]}"
+def _read_problem_tests(problem: Problem) -> Tests:
+    try:
+        tests = read_tests(problem.answers[0] if len(problem.answers) == 1 else problem.answers)
+        if isinstance(tests, Pairs) and not tests.inputs:
+            raise ValueError("no inputs")
+    except ValueError as error:
+        where = f"task {problem.task}, item {problem.id}"
+        raise InputError("the answers are no tests", where=where, expected=LAYOUTS, got=str(error)) from error
+    return tests
+
+
+def _find_program(query: str, answer: str, tests: Tests, is_chat: bool) -> str | None:
+    """Return a chat model's code, or the query with its continuation, as in HumanEval (arXiv 2107.03374)."""
+    if is_chat:
+        is_script = isinstance(tests, Pairs) and not tests.fn_name
+        return chat_script(answer) if is_script else chat_program(query, answer)
+    if isinstance(tests, Pairs) and not parse_code(query + answer):  # the query is a problem in words
+        return answer
+    return query + answer
 
 
 def _grade_program(result: ProgramResult | None) -> GradedAnswer:

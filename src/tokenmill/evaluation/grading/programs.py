@@ -31,6 +31,7 @@ _BLOCK = re.compile(
 """A fenced block; the last one may be unfinished."""
 _LANGUAGES = ("", "py", "py3", "python", "python3")
 _FIRST_STATEMENT = re.compile(r"^(?:(?:async )?def |class |import |from \S+ import |@\w)", re.MULTILINE)
+_PRINTS = re.compile(r"\b(?:print|write|writelines|stdout)\b")
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 _IMPORTS = (ast.Import, ast.ImportFrom)
 
@@ -43,17 +44,29 @@ def chat_program(query: str, answer: str) -> str | None:
     the first that fits is the body of the query's function. An answer without fences is one block.
     """
     blocks = _blocks(answer)
-    trees = [tree for block in blocks if (tree := _parse(block))]
+    trees = [tree for block in blocks if (tree := parse_code(block))]
     if not any(isinstance(statement, _DEFINITIONS) for tree in trees for statement in tree.body):
         return _with_body(query, blocks)
     statements = [statement for tree in trees for statement in _solution(tree)]
     futures = [one for one in statements if isinstance(one, ast.ImportFrom) and one.module == "__future__"]
-    start = next((text for text in (query, f"{query}\n    pass") if _parse(text)), "")
+    start = next((text for text in (query, f"{query}\n    pass") if parse_code(text)), "")
     others = [one for one in statements if one not in futures]
     try:
         return "\n".join([*map(ast.unparse, futures), start, *map(ast.unparse, others)])
     except (RecursionError, ValueError):  # code that is nested too deeply, or a huge number
         return None
+
+
+def chat_script(answer: str) -> str | None:
+    """Return the program of an answer that must read input and print; None if it has no Python code.
+
+    It is the last block that prints, whole. Other blocks are earlier attempts, or show input and output.
+    """
+    is_bare = not _BLOCK.search(answer) and parse_code(answer)
+    blocks = [answer] if is_bare else [textwrap.dedent(block) for block in _blocks(answer)]
+    programs = [block for block in blocks if block.strip() and parse_code(block)]
+    printing = [block for block in programs if _PRINTS.search(block)]
+    return (printing or programs)[-1] if programs else None
 
 
 def _blocks(answer: str) -> list[str]:
@@ -71,12 +84,12 @@ def _blocks(answer: str) -> list[str]:
 
 def _with_body(query: str, blocks: Sequence[str]) -> str | None:
     """The query, continued by the first block that makes a program of it."""
-    is_code = _parse(query) or _parse(f"{query}\n    pass")
+    is_code = parse_code(query) or parse_code(f"{query}\n    pass")
     for block in filter(str.strip, blocks):
         code = textwrap.dedent(block)
         body = f"{query.rstrip()}\n{textwrap.indent(code, '    ')}"
         for program in (body, query + block) if is_code and "def " in query else (code,):
-            if _parse(program):
+            if parse_code(program):
                 return program
     return None
 
@@ -105,7 +118,8 @@ def _calls(statement: ast.stmt, functions: set[str]) -> bool:
     return any(isinstance(function, ast.Name) and function.id in functions for function in called)
 
 
-def _parse(code: str) -> ast.Module | None:
+def parse_code(code: str) -> ast.Module | None:
+    """Return the syntax tree of some code; None if it is no Python."""
     with warnings.catch_warnings(action="ignore"):  # such as of invalid escapes
         try:
             return ast.parse(code)

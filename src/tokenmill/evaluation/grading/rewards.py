@@ -1,14 +1,117 @@
 """Reward functions, called as TRL calls them, in reinforcement learning and as judges of an evaluation."""
 
+import asyncio
+import functools
+import inspect
+import json
 import math
 import numbers
-from collections.abc import Mapping, Sequence
+import os
+import threading
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill.custom import find_user_line, import_custom
-from tokenmill.errors import InputError, TokenmillError
+from tokenmill.custom import find_user_line, import_custom, source_of
+from tokenmill.errors import ConfigError, InputError, TokenmillError
 
 __all__: list[str] = []
+
+
+_ALWAYS_GIVEN = ("prompts", "completions", "completion_ids")
+_CONTEXT = ("trainer_state", "log_metric", "log_extra")
+"""The arguments that a function gets only if it takes them, since earlier releases gave none of them."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainerState:
+    """The progress of a training, under the names of transformers' class; zeros outside a training."""
+
+    global_step: int = 0
+    """Steps that are complete."""
+    max_steps: int = 0
+    epoch: float = 0.0
+    num_train_epochs: int = 0
+    is_world_process_zero: bool = True
+
+
+@dataclass
+class RewardContext:
+    """What a call of a reward function reads of the training, and what it logs."""
+
+    trainer_state: TrainerState = field(default_factory=TrainerState)
+    metrics: list[tuple[str, float]] = field(default_factory=list)
+    extras: dict[str, list[Any]] = field(default_factory=dict)
+    """Name of a column -> a value for each answer."""
+
+    def log_metric(self, name: str, value: float) -> None:
+        """Record a number; those of one name are averaged over a step."""
+        self.metrics.append((str(name), float(value)))
+
+    def log_extra(self, column: str, values: Sequence[Any]) -> None:
+        """Record a value for each answer, which is kept with the samples of the step."""
+        self.extras.setdefault(str(column), []).extend(json.loads(json.dumps(list(values), default=str)))
+
+
+def find_needed_columns(function: str) -> set[str]:
+    """Return the columns that a function names as parameters without a default."""
+    signature = _read_signature(import_custom(function, "function", "function"), follow_wrapped=False)
+    named = [each for each in signature.parameters.values() if each.default is each.empty]
+    names = {each.name for each in named if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)}
+    return names - {*_ALWAYS_GIVEN, *_CONTEXT, "environments"}
+
+
+def check_signature(function: str, names: Collection[str]) -> None:
+    """Raise ConfigError unless a function can be called with these columns and further arguments."""
+    code = import_custom(function, "function", "function")
+    given = sorted({*names, *_ALWAYS_GIVEN, *_find_context_names(code)} - {"prompt"})
+    signature = _read_signature(code, follow_wrapped=False)
+    try:
+        signature.bind(**dict.fromkeys(given))
+    except TypeError as error:
+        name = function.rpartition(".")[2]
+        raise ConfigError(
+            f"the reward {function} cannot take its arguments",
+            where=source_of(code),
+            expected=f"a function that takes {', '.join(given)}, or **columns for the rest",
+            got=f"{name}{signature}: {error}",
+            fix=f"def {name}(completions, **columns), with any of these names before **columns",
+        ) from error
+
+
+def _read_signature(code: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
+    try:
+        return inspect.signature(code, follow_wrapped=follow_wrapped)
+    except ValueError:  # compiled code need not have one
+        return inspect.Signature([inspect.Parameter("columns", inspect.Parameter.VAR_KEYWORD)])
+
+
+def _find_context_names(code: Callable[..., Any]) -> set[str]:
+    """Return those of ``_CONTEXT`` that a function takes; a decorator may hand all its arguments on."""
+    outer, inner = (_read_signature(code, follow_wrapped=each).parameters for each in (False, True))
+    names = set(_CONTEXT)
+    for parameters in (inner, outer):
+        if not any(each.kind == each.VAR_KEYWORD for each in parameters.values()):
+            names &= parameters.keys()
+    return names | (outer.keys() & set(_CONTEXT))
+
+
+@functools.cache
+def _start_loop(_process: int) -> asyncio.AbstractEventLoop:
+    """Return the event loop of a process. It lasts, so that a function can keep its connections."""
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="rewards", daemon=True).start()
+    return loop
+
+
+def _wait_for(result: Awaitable[Any]) -> Any:
+    async def wait() -> Any:
+        try:
+            return await result
+        except (SystemExit, KeyboardInterrupt) as error:  # these would end the loop, and leave us waiting
+            raise RuntimeError(repr(error)) from error
+
+    return asyncio.run_coroutine_threadsafe(wait(), _start_loop(os.getpid())).result()
 
 
 def call_reward(
@@ -18,6 +121,7 @@ def call_reward(
     texts: Sequence[str],
     error_type: type[TokenmillError],
     resumed: str,
+    context: RewardContext | None = None,
 ) -> list[float | None]:
     """Return the reward of each answer, or None where the function does not apply.
 
@@ -28,13 +132,19 @@ def call_reward(
         texts: the answers, for messages.
         error_type: raised if the function raises, or gives no numbers.
         resumed: the work that continues once the function is fixed, such as ``training``.
+        context: gives the training's state, and gets what the function logs.
     """
     names = {name for row in rows for name in row}
     arguments = {name: [row.get(name) for row in rows] for name in names}
     arguments["prompts"] = arguments.pop("prompt")
     arguments |= answers
+    context = context or RewardContext()
+    code = import_custom(function, "function", "function")
+    arguments |= {name: getattr(context, name) for name in _find_context_names(code)}
     try:
-        found = import_custom(function, "function", "function")(**arguments)
+        found = code(**arguments)
+        if inspect.isawaitable(found):
+            found = _wait_for(found)
     except Exception as error:
         raise error_type(
             f"the reward {function} raised {type(error).__name__}",
@@ -43,6 +153,20 @@ def call_reward(
             got=str(error),
             fix=f"fix it and run the same command again; the {resumed} resumes",
         ) from error
+    for column, values in context.extras.items():
+        if len(values) != len(texts):
+            raise error_type(
+                "log_extra needs a value for each answer",
+                where=f"{function}, column {column}",
+                expected=f"{len(texts)} values",
+                got=str(len(values)),
+            )
+    return _read_rewards(found, function, texts, error_type)
+
+
+def _read_rewards(
+    found: Any, function: str, texts: Sequence[str], error_type: type[TokenmillError]
+) -> list[float | None]:
     found = found.tolist() if hasattr(found, "tolist") else found
     if not isinstance(found, list | tuple) or len(found) != len(texts):
         raise error_type(

@@ -141,6 +141,11 @@ class Sandbox:
     def __init__(self, config: SandboxConfig) -> None:
         self._config = config
 
+    @property
+    def config(self) -> SandboxConfig:
+        """Its permission and limits."""
+        return self._config
+
     def check_allowed(self) -> None:
         """Make sure that programs may run.
 

@@ -14,6 +14,8 @@ from typing import Any
 
 from tokenmill.config import build, load_yaml
 from tokenmill.errors import ConfigError
+from tokenmill.evaluation.grading.answers import PYTHON
+from tokenmill.evaluation.grading.program_tests import LAYOUTS, tests_as_text
 from tokenmill.evaluation.tasks.items import REWARD
 from tokenmill.evaluation.tasks.questions import (
     NOT_A_ROW,
@@ -145,6 +147,9 @@ def _generative_benchmark(
     instruction, query = templates.text("instruction"), templates.text("query")
     answers, solution = templates.texts("answers"), templates.text("solution")
 
+    if task.judge == PYTHON:
+        answers = _build_test_reader(task, templates)
+
     def ask(row: Row) -> GenerativeQuestion:
         right = answers(row)
         return GenerativeQuestion(
@@ -159,6 +164,22 @@ def _generative_benchmark(
 
     metric = REWARD if task.judge == REWARD else task.metric
     return _benchmark(task, ask, metric=metric, formulation="generative")
+
+
+def _build_test_reader(task: GenerativeDefinition, templates: "_Templates") -> Callable[[Row], tuple[str]]:
+    """Return a function that gives all tests of a row as one text, whatever their layout."""
+    read = templates.value("answers") if isinstance(task.answers, str) else templates.texts("answers")
+
+    def read_row(row: Row) -> tuple[str]:
+        value = read(row)
+        if not isinstance(task.answers, str) and len(value) == 1:
+            [value] = value
+        try:
+            return (tests_as_text(value, row),)
+        except ValueError as error:
+            raise ValueError(f"the answers are no tests: expected {LAYOUTS}, got {error}") from error
+
+    return read_row
 
 
 def _benchmark(
@@ -215,7 +236,10 @@ class _Templates:
 
         def texts(row: Row) -> tuple[str, ...]:
             result = value(row)
-            return tuple(map(str, result if isinstance(result, list | tuple) else [result]))
+            parts = result if isinstance(result, list | tuple) else [result]
+            if key == "answers" and any(isinstance(part, dict) for part in parts):
+                raise ValueError(f"{self._place.at(key)}: expected texts or numbers, got {result!r:.100}")
+            return tuple(map(str, parts))
 
         return texts
 

@@ -70,6 +70,7 @@ def grow_model(
     check_whole_tables(sizes)
     extra = {key: value for key, value in source.state.extra.items() if key in _KEPT_KEYS}
     extra["tokenizer_sha256"] = grown.tokenizer.sha256
+    extra["vocabulary_sha256"] = grown.tokenizer.vocabulary_sha256
     extra[NEW_TOKENS_KEY] = [*source.state.extra.get(NEW_TOKENS_KEY, ()), *_describe_tokens(grown)]
     state = replace(source.state, model={**source.state.model, "vocab_size": vocab_size}, extra=extra)
     return _grow_weights(source, _find_tables(sizes), grown.pieces, vocab_size), state

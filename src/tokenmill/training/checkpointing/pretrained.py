@@ -206,6 +206,7 @@ def _imported(
     extra: dict[str, Any] = {"config": {"seq_len": model.seq_len, "dtype": dtype_name}}
     if tokenizer is not None:
         extra["tokenizer_sha256"] = tokenizer.sha256
+        extra["vocabulary_sha256"] = tokenizer.vocabulary_sha256
     if isinstance(model, HfModel) and model.is_multimodal:
         extra[MULTIMODAL_KEY] = True
     if isinstance(model, HfModel) and (origin := name_in_transformers(model.folder_url)):

@@ -1,0 +1,102 @@
+"""A trial of a job's rewards on its first rows, before the queue and before anything is sampled."""
+
+import contextlib
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Protocol, runtime_checkable
+
+from tokenmill import storage
+from tokenmill.alignment.examples import Example, tokenizer_sha256_of
+from tokenmill.alignment.prepare import PrepareConfig
+from tokenmill.data.chat_rows import read_chat_rows
+from tokenmill.data.formats.reading import Account
+from tokenmill.errors import TokenmillError
+from tokenmill.evaluation.tasks.items import whole_file
+from tokenmill.executors.planning.estimate import InputOrigin
+from tokenmill.tokens.chat.row_formats import PublishedRow, RowError, renamed, row_errors
+
+__all__: list[str] = []
+
+Row = Mapping[str, Any]
+_NUM_ROWS = 16
+_MAX_SEARCHED_ROWS = 20_000
+"""Rows that are searched for a column that the first ones lack, since files may hold several kinds."""
+
+
+@runtime_checkable
+class ReadsRows(Protocol):
+    """A reward that reads columns."""
+
+    def needed_columns(self) -> set[str]:
+        """Return the names of the columns that it cannot do without."""
+
+    def try_rows(self, rows: Sequence[Row], *, has_episodes: bool) -> None:
+        """Raise a TokenmillError if answers to these rows could not be scored."""
+
+
+def try_rewards(config: object, rows: Iterator[Row]) -> None:
+    """Raise what the ``rewards`` of a job's config, if it has any, raise for the first rows."""
+    given = getattr(config, "rewards", ())
+    rewards = [each for each in given if isinstance(each, ReadsRows)] if isinstance(given, tuple) else []
+    if not rewards:
+        return
+    tried = list(itertools.islice(rows, _NUM_ROWS))
+    if not tried:
+        return
+    missing = {name for each in rewards for name in each.needed_columns()}.difference(*tried)
+    for row in itertools.islice(rows, _MAX_SEARCHED_ROWS):
+        if not missing:
+            break
+        if missing & row.keys():
+            tried.append(row)
+            missing -= row.keys()
+    for reward in rewards:
+        reward.try_rows(tried, has_episodes=bool(getattr(config, "environment", None)))
+
+
+def read_example_rows(files: Mapping[str, str]) -> Iterator[Row]:
+    """Yield the columns of the examples in some files, given as name -> URL; those for training first."""
+    names = {url: name.rpartition("/")[2] for name, url in files.items()}
+    for split in ("train", "heldout"):
+        for url in (url for url, name in names.items() if name.startswith(split)):
+            tokenizer_sha256_of(url)  # refuses another kind of file
+            with storage.open_input(url) as file:
+                rows = (Example.parse(line).columns for line in itertools.islice(file, 1, None))
+                yield from (row for row in rows if "prompt" in row)
+
+
+def read_rows_at(origin: InputOrigin | None) -> Iterator[Row]:
+    """Yield the columns that the examples of an input have or will have; none if they cannot be known yet."""
+    if origin is None:
+        return
+    if files := origin.files():
+        yield from read_example_rows(files)
+        return
+    # A custom entry may make other columns.
+    if origin.role.name != "examples" or not origin.entry.startswith("tokenmill."):
+        return
+    config, source = origin.build_options(), origin.inputs.get("rows")
+    if not isinstance(config, PrepareConfig) or source is None:
+        return
+    urls = source.files()
+    if not all(map(storage.is_local, urls.values())):
+        return
+    with contextlib.suppress(TokenmillError, OSError):  # the job that reads the rows reports their damage
+        for name, url in urls.items():
+            rows = read_chat_rows([whole_file(url, name=name)], config.reader, config.columns, Account())
+            yield from filter(None, (_predict_columns(row, config) for _, row in rows))
+
+
+def _predict_columns(row: Row, config: PrepareConfig) -> Row | None:
+    """Return the columns that ``RowEncoder.prompts`` keeps, found without a tokenizer; None if it is dropped."""
+    try:
+        with row_errors():
+            source = PublishedRow(renamed(row, config.columns), as_chat=config.as_chat)
+            columns = {**source.reward_columns(), "prompt": source.prompt()}
+    except RowError:
+        return None
+    if source.name("tools"):
+        columns.setdefault("tools", [])
+    if config.chat_template_kwargs:
+        columns.setdefault("chat_template_kwargs", config.chat_template_kwargs)
+    return columns

@@ -1,0 +1,155 @@
+"""Runs a generated program on the input of a test, within the sandbox.
+
+The source of this file is sent there, followed by one call, so it imports the standard library alone. It
+never gets a program and an expected output together. Values leave as JSON, which an object that claims to
+equal everything does not survive.
+"""
+
+import atexit
+import builtins
+import json
+import numbers
+import os
+import sys
+import threading
+import types
+from collections import deque
+from collections.abc import Mapping, Sequence
+from fractions import Fraction
+from typing import Any
+
+__all__: list[str] = []
+
+VALUES = "_values"
+"""Name of the program's values in the assertions of ``check_assertions``."""
+_MODULES = ("string", "re", "collections", "heapq", "bisect", "copy", "math", "itertools", "functools")
+"""LiveCodeBench and APPS let a program use these, ``typing`` and ``sys`` without an import."""
+_RECURSION_LIMIT = 50_000  # as in LiveCodeBench
+_COLLECTIONS: Mapping[str, Any] = {
+    kind.__name__: kind for kind in (list, tuple, set, frozenset, deque, bytes)
+}
+
+
+def encode(value: Any) -> Any:
+    """Return a value as JSON holds it, with its type; of an unknown object only its truth remains."""
+    if value is None or isinstance(value, bool | int | float | str):
+        return value
+    if isinstance(value, Mapping):
+        return ["dict", [encode(pair) for pair in value.items()]]
+    for name, kind in _COLLECTIONS.items():
+        if isinstance(value, kind):
+            return [name, [encode(each) for each in value]]
+    if isinstance(value, complex):
+        return ["complex", [value.real, value.imag]]
+    if hasattr(value, "tolist"):  # arrays and numbers of numpy
+        return encode(value.tolist())
+    if isinstance(value, range):
+        return ["range", [value.start, value.stop, value.step]]
+    if isinstance(value, numbers.Number) and hasattr(value, "as_integer_ratio"):
+        return ["fraction", list(value.as_integer_ratio())]
+    return ["object", [bool(value)]]
+
+
+class _Unknown:
+    """An object of the program, which equals nothing."""
+
+    def __init__(self, truth: object) -> None:
+        self._truth = bool(truth)
+
+    def __bool__(self) -> bool:
+        return self._truth
+
+
+def decode(value: Any) -> Any:
+    """Return the value that ``encode`` was given."""
+    if not isinstance(value, list):
+        return value
+    name, parts = value[0], [decode(each) for each in value[1]]
+    if name == "dict":
+        return dict(parts)
+    if name == "bytes":
+        return bytes(parts)
+    if name in _COLLECTIONS:
+        return _COLLECTIONS[name](parts)
+    if name == "fraction":
+        return Fraction(int(parts[0]), int(parts[1]))
+    return {"complex": complex, "range": range, "object": _Unknown}[name](*parts)
+
+
+def run_with_input(program: str, text: str) -> None:
+    """Run a program as a script that reads a text. Only its standard output is kept."""
+    with open("input", "w", encoding="utf-8", errors="replace") as file:
+        file.write(text)
+    os.dup2(os.open("input", os.O_RDONLY), 0)
+    _silence(2)
+    try:
+        _execute(program, _new_scope("__main__", has_modules=True))
+    except SystemExit as error:
+        if error.code:
+            raise
+    for thread in threading.enumerate():  # solutions get a deeper stack from a thread
+        if thread is not threading.current_thread() and not thread.daemon:
+            thread.join()
+    atexit._run_exitfuncs()
+
+
+def call_function(program: str, name: str, arguments: Sequence[Any]) -> None:
+    """Print the result of a function of a program, or of a method of its class ``Solution``."""
+    output = _silence(1)
+    _silence(2)
+    scope = _new_scope("solution", has_modules=True)
+    _execute(program, scope)
+    if hasattr(scope.get("Solution"), name):
+        function = getattr(scope["Solution"](), name)
+    elif name in scope:
+        function = scope[name]
+    else:
+        raise NameError(f"the program has no function {name}")
+    _write(output, encode(function(*arguments)))
+
+
+def evaluate_expressions(program: str, setup: str, expressions: Sequence[str]) -> None:
+    """Print the values of some expressions, which follow a program and the setup of its tests."""
+    output = _silence(1)
+    _silence(2)
+    scope = _new_scope("solution", has_modules=False)
+    _execute(program, scope)
+    _execute(setup, scope)
+    _write(output, [encode(eval(each, scope)) for each in expressions])  # noqa: S307 - in the sandbox
+
+
+def check_assertions(assertions: str, output: str) -> None:
+    """Run assertions on the values that ``evaluate_expressions`` has printed."""
+    sys.set_int_max_str_digits(0)
+    _execute(assertions, {"math": __import__("math"), VALUES: [decode(each) for each in json.loads(output)]})
+
+
+def _new_scope(name: str, *, has_modules: bool) -> dict[str, Any]:
+    module = sys.modules[name] = types.ModuleType(name)
+    scope = vars(module)
+    scope |= {"exit": sys.exit, "quit": sys.exit, "math": __import__("math")}
+    sys.set_int_max_str_digits(0)
+    if has_modules:
+        sys.setrecursionlimit(_RECURSION_LIMIT)
+        names: dict[str, Any] = {}
+        _execute("".join(f"from {each} import *\n" for each in (*_MODULES, "typing")), names)
+        _execute("from collections import Counter, OrderedDict, ChainMap", names)  # not those of typing
+        _execute(f"import sys, {', '.join(_MODULES)}", names)
+        scope |= {key: value for key, value in names.items() if not hasattr(builtins, key)}
+    return scope
+
+
+def _execute(code: str, scope: dict[str, Any]) -> None:
+    exec(compile(code, "solution", "exec"), scope)  # noqa: S102 - in the sandbox
+
+
+def _silence(descriptor: int) -> int:
+    """Discard what is written to a descriptor; return another one for its former file."""
+    kept = os.dup(descriptor)
+    os.dup2(os.open(os.devnull, os.O_WRONLY), descriptor)
+    return kept
+
+
+def _write(descriptor: int, value: Any) -> None:
+    with open(descriptor, "w", encoding="ascii") as file:
+        json.dump(value, file)

@@ -1,0 +1,163 @@
+"""Running a program against its tests, so that it cannot read what they expect.
+
+pairs        a sandbox for each input; the output is compared outside
+assertions   one sandbox computes the program's values, and another one, without the program, asserts
+script       program and tests share an interpreter, as in HumanEval
+"""
+
+import ast
+import builtins
+import functools
+import json
+import math
+from collections import deque
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from decimal import Decimal, InvalidOperation
+from pathlib import Path
+from typing import Any
+
+from tokenmill.evaluation.grading import program_driver
+from tokenmill.evaluation.grading.program_tests import Assertions, Pairs, Script, Tests, read_call
+from tokenmill.evaluation.grading.programs import parse_code
+from tokenmill.evaluation.grading.sandbox import ProgramResult, Sandbox
+
+__all__: list[str] = []
+
+_TOLERANCE = 1e-6
+"""Relative and absolute, for an expected number with a decimal point; the usual one of contests."""
+_KNOWN_NAMES = frozenset({*vars(builtins), "math"})
+"""The names that an assertion has without the program."""
+
+
+def run_tests(programs: Sequence[tuple[str, Tests]], sandbox: Sandbox) -> list[ProgramResult]:
+    """Return the result of each program: that of its first test that fails, or else of its last."""
+    reader = Sandbox(replace(sandbox.config, output_bytes=sandbox.config.file_bytes))
+
+    def run(pair: tuple[str, Tests]) -> ProgramResult:
+        program, tests = pair
+        if isinstance(tests, Script):
+            return sandbox.run(f"{program}\n{tests.code}")
+        if isinstance(tests, Assertions):
+            return replace(_run_assertions(program, tests, reader), output="")
+        return replace(_run_pairs(program, tests, reader), output="")
+
+    with ThreadPoolExecutor(sandbox.config.num_workers) as pool:
+        return list(pool.map(run, programs))
+
+
+@functools.cache
+def _read_driver() -> str:
+    return Path(program_driver.__file__).read_text(encoding="utf-8")
+
+
+def _drive(sandbox: Sandbox, function: str, *arguments: Any) -> ProgramResult:
+    """Call a function of ``program_driver`` in the sandbox, with plain values."""
+    return sandbox.run(f"{_read_driver()}\ninf, nan = float('inf'), float('nan')\n{function}(*{arguments!a})")
+
+
+def _run_pairs(program: str, tests: Pairs, sandbox: Sandbox) -> ProgramResult:
+    for number, (given, expected) in enumerate(zip(tests.inputs, tests.outputs, strict=True), start=1):
+        if tests.fn_name:
+            arguments, results = read_call(given, expected)
+            result = _drive(sandbox, "call_function", program, tests.fn_name, arguments)
+            is_right = _is_among(result.output, results)
+        else:
+            result = _drive(sandbox, "run_with_input", program, given)
+            is_right = _is_same_text(result.output, expected)
+        if result.outcome != "passed":
+            return result
+        if not is_right:
+            return replace(result, outcome="failed", error=f"wrong output in test {number}")
+    return result
+
+
+def _is_same_text(output: str, expected: str) -> bool:
+    """Compare line by line and word by word; numbers by their values."""
+    ours, theirs = ([line.split() for line in text.strip().split("\n")] for text in (output, expected))
+    if list(map(len, ours)) != list(map(len, theirs)):
+        return False
+    return all(map(_is_same_word, output.split(), expected.split()))
+
+
+def _is_same_word(word: str, expected: str) -> bool:
+    if word == expected:
+        return True
+    if "." not in word + expected:  # 007 is not 7 where digits are a string
+        return False
+    try:
+        if "." in expected:
+            return _is_same_value(float(word), float(expected))
+        return Decimal(word) == Decimal(expected)
+    except (ValueError, InvalidOperation):
+        return False
+
+
+def _is_among(output: str, results: Sequence[Any]) -> bool:
+    try:
+        value = program_driver.decode(json.loads(output))
+        return any(_is_same_value(value, each) for each in results)
+    except (ValueError, TypeError, LookupError, ArithmeticError, RecursionError):  # the program wrote it
+        return False
+
+
+def _is_same_value(value: Any, expected: Any) -> bool:
+    """Compare a result with one from JSON, which has no tuples, and only text as keys."""
+    if isinstance(expected, list):
+        is_alike = isinstance(value, list | tuple | deque) and len(value) == len(expected)
+        return is_alike and all(map(_is_same_value, value, expected))
+    if isinstance(expected, dict) and isinstance(value, dict):
+        own = {key if isinstance(key, str) else json.dumps(key): each for key, each in value.items()}
+        return own.keys() == expected.keys() and all(_is_same_value(own[key], expected[key]) for key in own)
+    if isinstance(expected, float) and isinstance(value, int | float):
+        return math.isclose(value, expected, rel_tol=_TOLERANCE, abs_tol=_TOLERANCE)
+    return bool(value == expected)
+
+
+def _run_assertions(program: str, tests: Assertions, sandbox: Sandbox) -> ProgramResult:
+    tree = parse_code("\n".join(tests.assertions))
+    assert tree is not None
+    expressions: list[str] = []
+    checks = []
+    for statement in tree.body:
+        assert isinstance(statement, ast.Assert)
+        condition = _take_out(statement.test, _find_program_names(statement.test), expressions)
+        checks.append(f"assert {ast.unparse(condition)}")
+    result = _drive(sandbox, "evaluate_expressions", program, tests.setup, expressions)
+    if result.outcome != "passed":
+        return result
+    return _drive(sandbox, "check_assertions", "\n".join(checks), result.output)
+
+
+def _find_program_names(condition: ast.expr) -> set[str]:
+    """Return the names in a condition that the program or the setup must define."""
+    names = [node.id for node in ast.walk(condition) if isinstance(node, ast.Name)]
+    # MBPP also asks for functions with the names of built-in ones, such as sum.
+    return set(names) - _KNOWN_NAMES or set([name for name in names if name != "math"][:1])
+
+
+def _take_out(node: ast.expr, names: set[str], expressions: list[str]) -> ast.expr:
+    """Return a condition in which the parts that need the program are values; ``expressions`` gets them."""
+
+    def needs_program(part: ast.expr) -> bool:
+        return any(isinstance(each, ast.Name) and each.id in names for each in ast.walk(part))
+
+    def take(part: ast.expr) -> ast.expr:
+        return _take_out(part, names, expressions)
+
+    if not needs_program(node):
+        return node
+    match node:
+        case ast.Compare(left, operators, others) if not all(map(needs_program, [left, *others])):
+            return ast.Compare(take(left), operators, list(map(take, others)))
+        case ast.BoolOp(operator, values):
+            return ast.BoolOp(operator, list(map(take, values)))
+        case ast.UnaryOp(ast.Not(), operand):
+            return ast.UnaryOp(ast.Not(), take(operand))
+        case ast.Call(ast.Attribute(ast.Name("math"), "isclose") as function, arguments, keywords):
+            return ast.Call(function, list(map(take, arguments)), keywords)
+        case ast.Call(ast.Name("abs") as function, [ast.BinOp(left, ast.Sub(), right)], []):
+            return ast.Call(function, [ast.BinOp(take(left), ast.Sub(), take(right))], [])
+    expressions.append(ast.unparse(node))
+    return ast.Subscript(ast.Name(program_driver.VALUES), ast.Constant(len(expressions) - 1))

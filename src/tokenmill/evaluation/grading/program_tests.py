@@ -1,0 +1,200 @@
+"""The tests of a program, in the layouts of published problems.
+
+    Python code                                           HumanEval        Script
+    a list of assertions, test_setup_code, test_imports   MBPP             Assertions
+    {inputs, outputs, fn_name}                            APPS, TACO       Pairs
+    [{input, output, testtype}], metadata.func_name       LiveCodeBench    Pairs
+
+Each may be JSON text. A problem holds its tests as one text, which ``tests_as_text`` makes of a column.
+
+>>> read_tests([{"input": "4", "output": "8"}])
+Pairs(inputs=['4'], outputs=['8'], fn_name='')
+"""
+
+import ast
+import base64
+import contextlib
+import json
+import pickletools
+import re
+import zlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill.evaluation.grading.programs import parse_code
+
+__all__: list[str] = []
+
+LAYOUTS = "Python code, a list of assertions, a list of {input, output}, or {inputs, outputs, fn_name}"
+_PACKED = re.compile(r"eJ[A-Za-z0-9+/]{14,}={0,2}")
+"""Base64 of zlib's format, in which LiveCodeBench has its private tests."""
+_MAX_UNPACKED_BYTES = 1 << 29
+_PICKLE_FRAMING = ("PROTO", "FRAME", "MEMOIZE", "BINPUT", "PUT", "STOP")
+
+
+@dataclass(frozen=True)
+class Script:
+    """Code that follows the program in its interpreter, and raises if the program is wrong."""
+
+    code: str
+
+
+@dataclass(frozen=True)
+class Assertions:
+    """``assert`` statements, after some code that prepares them."""
+
+    assertions: Sequence[str]
+    setup: str = ""
+
+
+@dataclass(frozen=True)
+class Pairs:
+    """Texts for standard input and output; with ``fn_name``, that function's arguments and results.
+
+    Arguments are a list, or a line of JSON for each; the result is then JSON text too.
+    """
+
+    inputs: Sequence[Any]
+    outputs: Sequence[Any]
+    fn_name: str = ""
+
+
+Tests = Script | Assertions | Pairs
+
+
+def tests_as_text(value: Any, row: Mapping[str, Any]) -> str:
+    """Return the tests in a column of a row as a problem holds them; empty if there are none.
+
+    Raises:
+        ValueError: the value has none of the layouts.
+    """
+    tests = read_tests(value, row)
+    if isinstance(tests, Script):
+        if parse_code(tests.code) is None:
+            raise ValueError(f"text that is neither Python nor JSON: {tests.code!r:.100}")
+        return tests.code if tests.code.strip() else ""
+    if isinstance(tests, Pairs) and not tests.inputs:
+        return ""
+    return json.dumps(vars(tests))
+
+
+def read_tests(value: Any, row: Mapping[str, Any] | None = None) -> Tests:
+    """Return the tests in a value, with what other columns of its row add; raises ValueError for others."""
+    if isinstance(value, str):
+        value = _read_data(value)
+    if isinstance(value, str):
+        return Script(value)
+    if isinstance(value, Mapping) and {"inputs", "outputs"} <= value.keys():
+        return _build_pairs(value["inputs"], value["outputs"], value.get("fn_name"))
+    if isinstance(value, Mapping) and value.keys() == {"assertions", "setup"}:
+        return _read_statements(value["assertions"], {"test_setup_code": value["setup"]})
+    if isinstance(value, list | tuple):
+        given = [each for each in value if each not in (None, "")]
+        if all(isinstance(each, str) for each in given):
+            return _read_statements(given, row or {})
+        if all(isinstance(each, Mapping) and {"input", "output"} <= each.keys() for each in given):
+            return _read_cases(given, row or {})
+    raise ValueError(f"{type(value).__name__} {value!r:.100}")
+
+
+def read_call(arguments: Any, result: Any) -> tuple[list[Any], list[Any]]:
+    """Return the arguments of a pair, and the results that are right; raises ValueError for wrong JSON."""
+    if isinstance(arguments, str):
+        lines = [json.loads(line) for line in arguments.split("\n") if line.strip()]
+        return lines, [json.loads(result) if isinstance(result, str) else result]
+    if not isinstance(arguments, list):
+        raise ValueError(f"arguments that are neither a list nor lines of JSON: {arguments!r:.100}")
+    # APPS has most results, but not all, within a list.
+    is_wrapped = isinstance(result, list) and len(result) == 1
+    return [_with_number_keys(each) for each in arguments], [result, result[0]] if is_wrapped else [result]
+
+
+def _with_number_keys(value: Any) -> Any:
+    """Undo, as APPS does, that JSON has made text of the numbers that are keys."""
+    if isinstance(value, dict) and all(re.fullmatch(r"-?[0-9]+", str(key)) for key in value):
+        return {int(key): each for key, each in value.items()}
+    return value
+
+
+def _read_data(text: str) -> Any:
+    """Return the value that a text spells, or else the text. As code, a bare value would test nothing."""
+    if _PACKED.fullmatch(text):
+        text = _unpack(text)
+    with contextlib.suppress(ValueError, RecursionError):
+        return json.loads(text)
+    tree = parse_code(text)
+    if tree and len(tree.body) == 1 and isinstance(tree.body[0], ast.Expr):
+        with contextlib.suppress(ValueError, TypeError):
+            return ast.literal_eval(tree.body[0].value)
+    return text
+
+
+def _unpack(text: str) -> str:
+    """Return the one string in a compressed pickle, whose instructions are listed and never run."""
+    try:
+        data = zlib.decompressobj().decompress(base64.b64decode(text), _MAX_UNPACKED_BYTES)
+    except zlib.error as error:
+        raise ValueError(f"damaged compressed tests: {error}") from error
+    found = [(code.name, value) for code, value, _ in pickletools.genops(data)]
+    found = [(name, value) for name, value in found if name not in _PICKLE_FRAMING]
+    if len(found) != 1 or "UNICODE" not in found[0][0]:
+        raise ValueError("a pickle that holds something other than one string")
+    return str(found[0][1])
+
+
+def _read_statements(statements: Sequence[str], row: Mapping[str, Any]) -> Script | Assertions:
+    if not statements:
+        return Script("")
+    setup = [_as_lines(row[name]) for name in ("test_imports", "test_setup_code") if row.get(name)]
+    tree = parse_code(code := "\n".join(statements))
+    if tree is None or all(isinstance(each, ast.Expr) and not _has_call(each) for each in tree.body):
+        raise ValueError(f"a list of texts that are no Python tests: {statements!r:.100}")
+    if all(isinstance(each, ast.Assert) for each in tree.body):
+        return Assertions(list(statements), "\n".join(setup))
+    return Script("\n".join([*setup, code]))
+
+
+def _has_call(statement: ast.stmt) -> bool:
+    return any(isinstance(node, ast.Call) for node in ast.walk(statement))
+
+
+def _read_cases(cases: Sequence[Mapping[str, Any]], row: Mapping[str, Any]) -> Pairs:
+    kinds = {str(case.get("testtype") or "") for case in cases}
+    if len(kinds) > 1 or not kinds <= {"", "stdin", "functional"}:
+        raise ValueError(f"the testtype {', '.join(sorted(kinds))}, not either stdin or functional")
+    name = None
+    if kinds != {"stdin"}:
+        name = cases[0].get("fn_name") or _find_function(cases[0]) or _find_function(row)
+    if kinds == {"functional"} and not name:
+        raise ValueError("functional tests in a row without metadata.func_name")
+    return _build_pairs([case["input"] for case in cases], [case["output"] for case in cases], name)
+
+
+def _find_function(row: Mapping[str, Any]) -> Any:
+    metadata = row.get("metadata")
+    if isinstance(metadata, str):
+        metadata = _read_data(metadata)
+    return metadata.get("func_name") if isinstance(metadata, Mapping) else None
+
+
+def _build_pairs(inputs: Any, outputs: Any, name: Any) -> Pairs:
+    if not (isinstance(inputs, list) and isinstance(outputs, list) and len(inputs) == len(outputs)):
+        raise ValueError(
+            f"inputs and outputs that are no lists of one length: {inputs!r:.50}, {outputs!r:.50}"
+        )
+    if not name:
+        return Pairs([_as_lines(each) for each in inputs], [_as_lines(each) for each in outputs])
+    if not isinstance(name, str) or not name.isidentifier():
+        raise ValueError(f"{name!r:.100} as the name of a function")
+    for arguments, result in zip(inputs, outputs, strict=True):
+        read_call(arguments, result)
+    return Pairs(inputs, outputs, name)
+
+
+def _as_lines(value: Any) -> str:
+    if isinstance(value, list) and all(isinstance(each, str) for each in value):
+        return "\n".join(value)
+    if not isinstance(value, str):
+        raise ValueError(f"{type(value).__name__} {value!r:.100} in place of a text or its lines")
+    return value
