@@ -1,5 +1,6 @@
 """The evaluation of models: a recipe that has only the section ``benchmarks``, and its table."""
 
+import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -13,7 +14,9 @@ from tokenmill.api.evaluation_results import ranked_models
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import ControllerOption, DetachOption, DetailsOption, Output, SetOption
 from tokenmill.api.placement import PlacementOptions
+from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.api.used_weights import choose_run_dir, print_origin
+from tokenmill.checkpoint_index import list_steps
 from tokenmill.config import Override, Place, Values, parse_overrides, parse_yaml, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import scorecard
@@ -29,7 +32,12 @@ from tokenmill.executors.record.originals import find_run_with_tokenizer
 from tokenmill.executors.run_state import folders_of, refuse_swept
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import check_endpoint
-from tokenmill.inference.unfinished_runs import is_training, may_be_running, refuse_unfinished_training
+from tokenmill.inference.unfinished_runs import (
+    is_training,
+    is_untrained,
+    may_be_running,
+    refuse_unfinished_training,
+)
 from tokenmill.models.by_name import fetch_model
 from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
@@ -208,7 +216,19 @@ def score_models(
     )
     work = RecipeRun(recipe=loaded, run_dir=run_dir, retry_failed=True, shows_results=False)
     start_run(work, manner, placement, telling, output)
-    return Evaluation(run_dir=run_dir) if options.dry_run else _show(run_dir, origins, output)
+    if options.dry_run:
+        return Evaluation(run_dir=run_dir)
+    return _show(run_dir, origins, _warn_of_trained_rows(stored, section), output)
+
+
+def _warn_of_trained_rows(places: Mapping[str, str], section: Mapping[str, Any]) -> list[str]:
+    runs = {name: place if _is_run(place) else place.rpartition(":")[0] for name, place in places.items()}
+    return [
+        f"{name}: {text}"
+        for name, run in runs.items()
+        if run and _is_run(run)
+        for text in describe_trained_tasks(run, section["tasks"], section["sheet"])
+    ]
 
 
 def name_models(models: Sequence[str]) -> dict[str, str]:
@@ -236,7 +256,7 @@ def name_models(models: Sequence[str]) -> dict[str, str]:
 def default_run_dir(places: Mapping[str, str], section: Mapping[str, Any]) -> str:
     """Return a folder that is named after the models and the benchmarks."""
     tasks = [name.rpartition("/")[2] for name in section["tasks"]]
-    words = [*places, *filter(None, [section["suite"]]), *tasks]
+    words = [*places, *filter(None, [section["suite"]]), *tasks, *filter(None, [section.get("sheet")])]
     return f"runs/{'-'.join(map(job_name, words))[:200]}"
 
 
@@ -340,11 +360,13 @@ def _find_model(run: str) -> str:
     trainings = [folder for folder in later if folder.manifest() is None and is_training(folder)]
     if not trainings:
         return result
-    if any(may_be_running(storage.absolute(run), folder) for folder in trainings):
+    saving = [folder for folder in trainings if list_steps(folder.at("progress"))]
+    if any(may_be_running(storage.absolute(run), folder) for folder in saving):
+        model = "untrained" if is_untrained(folders[last]) else "earlier"
         raise InputError(
             "the run is still training, and may remove a checkpoint before it is scored",
             where=run,
-            fix=f"wait for it, or stop it; or score the earlier model: {result}",
+            fix=f"wait for it, or stop it; or score the {model} model: {shlex.quote(result)}",
         )
     # These need torch, which a login node may lack.
     from tokenmill.inference.loading import folder_of
@@ -366,7 +388,9 @@ def _last(run: str, port: str, fix: str) -> str:
     return f"{run}:{found[-1]}"
 
 
-def _show(run_dir: str, origins: Mapping[str, WeightsOrigin], output: Output) -> Evaluation:
+def _show(
+    run_dir: str, origins: Mapping[str, WeightsOrigin], of_rows: Sequence[str], output: Output
+) -> Evaluation:
     folder = folders_of(storage.absolute(run_dir))[RANKING_JOB]
     if (manifest := folder.manifest()) is None:
         print("submitted; the same command prints the table when the jobs are complete", file=sys.stderr)
@@ -376,12 +400,14 @@ def _show(run_dir: str, origins: Mapping[str, WeightsOrigin], output: Output) ->
     [written] = [one["path"] for one in manifest["outputs"] if one["name"].endswith(".html")]
     storage.write_atomic(storage.absolute(page), storage.read_bytes(folder.at(written)))
     warnings = [f"{name}: {origin.warning}" for name, origin in origins.items() if origin.warning]
-    warnings += scorecard.warnings_of(results, "command")
+    warnings += [*of_rows, *scorecard.warnings_of(results, "command")]
 
     def text() -> None:
         print(f"\n{folder.job.config['title']}: scores in percent, with standard errors\n")
         print_table(*scorecard.table_of(results))
         print()
+        for note in scorecard.describe_extremes(results):
+            print_wrapped(f"note: {note}")
         for warning in warnings:
             print_wrapped(f"warning: {warning}")
         print(f"page: {page}")

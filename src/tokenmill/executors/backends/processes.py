@@ -5,6 +5,7 @@ safe, since only the first commit of a shard counts.
 """
 
 import contextlib
+import functools
 import multiprocessing
 import os
 import signal
@@ -15,10 +16,12 @@ from dataclasses import replace
 from multiprocessing.process import BaseProcess
 
 from tokenmill import storage
+from tokenmill.environment import set_defaults, variable
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.backends.gpus import GpuIds, GpuPool
 from tokenmill.executors.backends.main_module import start_process
+from tokenmill.executors.backends.stopping import record_killed, wait_for_stop
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.ledger import JobFolder
@@ -38,6 +41,8 @@ from tokenmill.executors.worker import (
 
 __all__ = ["ProcessesExecutor", "end_processes", "has_failed", "process_main", "start_tasks"]
 
+_SPIN_COUNT = 10_000
+"""GNU OpenMP's default is 300,000."""
 _GRACE_SECONDS = 10.0
 _LOST_SECONDS = 1.0
 """Grace period for the peers of a rank that failed: they can only wait for it."""
@@ -119,8 +124,9 @@ class ProcessesExecutor:
     def cancel(self, launches: Sequence[Launch]) -> None:
         """End the processes of launches that this driver started."""
         self.nudge(launches)
-        for launch in launches:
-            end_processes(self._started.pop(launch.token, []))
+        stop_tasks(
+            [(each, self._started.pop(each.token)) for each in launches if each.token in self._started]
+        )
 
     def preview(self, launch: Launch) -> list[str]:
         """Nothing: no script is needed."""
@@ -163,6 +169,7 @@ def process_main(job_url: str, place: TaskPosition, output: str, parent: int, gp
     stop.install_handlers()
     try:
         folder = JobFolder(job_url)
+        _limit_spinning(folder.job)
         install_secrets(folder)
         log_to_stdout()
         collect_less_often()
@@ -170,6 +177,15 @@ def process_main(job_url: str, place: TaskPosition, output: str, parent: int, gp
     except TokenmillError as error:
         print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
         sys.exit(EXIT_FAILED)
+
+
+def _limit_spinning(job: Job) -> None:
+    """Let the threads of a job sleep soon while they wait; OpenMP reads this when torch is loaded.
+
+    A thread that spins takes the core from the one that it waits for, once any other program is busy.
+    """
+    if job.resources.threads and not variable("OMP_WAIT_POLICY"):
+        set_defaults({"GOMP_SPINCOUNT": str(_SPIN_COUNT)})
 
 
 def _interrupt(processes: Sequence[BaseProcess]) -> None:
@@ -196,6 +212,31 @@ def end_failed_gang(launch: Launch, processes: Sequence[BaseProcess]) -> None:
         if code and record["outcome"] == "running":
             words = signal.strsignal(-code) if code < 0 else f"exit code {code}"
             launch.folder.write_attempt({**record, "exit": words})
+
+
+def stop_tasks(started: Sequence[tuple[Launch, Sequence[BaseProcess]]]) -> None:
+    """Ask the processes of launches to stop, and kill those that do not, at once after a second Ctrl-C."""
+    everyone = [process for _, processes in started for process in processes]
+    deadline = time.monotonic() + _GRACE_SECONDS
+    try:
+        for process in everyone:
+            process.terminate()
+        for launch, processes in started:
+            wait_for_stop(launch, functools.partial(_is_working, launch, processes), deadline)
+    finally:
+        for process in everyone:
+            process.kill()
+        for process in everyone:
+            process.join()
+        for launch, processes in started:
+            if has_failed(processes):
+                record_killed(launch)
+
+
+def _is_working(launch: Launch, processes: Sequence[BaseProcess]) -> bool:
+    if launch.folder.job.layout == "gang" and has_failed(processes):  # the other ranks cannot save
+        end_processes(processes, grace_seconds=_LOST_SECONDS)
+    return any(process.is_alive() for process in processes)
 
 
 def end_processes(processes: Sequence[BaseProcess], grace_seconds: float = _GRACE_SECONDS) -> None:
