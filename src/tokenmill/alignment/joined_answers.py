@@ -23,6 +23,19 @@ def has_joined(examples: Sequence[Example]) -> bool:
     return any(isinstance(answer, JoinedAnswer) for example in examples for answer in example.answers)
 
 
+def keep_last_sequences(examples: Sequence[Example]) -> list[Example]:
+    """Return the same answers in the same order, with only the last sequence of each."""
+    if not has_joined(examples):
+        return list(examples)
+    return [
+        answer.split(example.prompt)[-1]
+        if isinstance(answer, JoinedAnswer)
+        else replace(example, answers=[answer])
+        for example in examples
+        for answer in example.answers
+    ]
+
+
 class SplitAnswers:
     """The answers of some examples, with every sequence as an answer of its own.
 

@@ -20,7 +20,7 @@ from lib.vllm_stand_in import COMMAND
 
 import tokenmill
 from tokenmill.alignment.examples import Answer, Example, JoinedAnswer
-from tokenmill.alignment.joined_answers import SplitAnswers
+from tokenmill.alignment.joined_answers import SplitAnswers, keep_last_sequences
 from tokenmill.alignment.reinforcement import agent_episodes, rollouts
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
 from tokenmill.alignment.reinforcement.episodes import Episodes, episodes_of
@@ -128,6 +128,7 @@ def test_requests_that_cannot_be_learnt_from_are_refused(play):
         (lambda row, endpoint: row["secret"], {}, r"raised KeyError.*test_agents.py"),
         (lambda row, endpoint: 1.0, {}, "without a reply of the policy"),
         (lambda row, endpoint: ask(endpoint, [user("go")]), {}, "not a number"),
+        (lambda row, endpoint: {"a b": len(ask(endpoint, [user("go")]))}, {}, "unfit for a metric"),
         ("spinning", {"timeout_seconds": 0.05}, "spinning hangs.*timeout_seconds=0.5"),
         ("sleeping", {"timeout_seconds": 0.05}, "sleeping hangs"),
     ],
@@ -158,6 +159,10 @@ def test_the_sequences_of_an_answer_have_the_gradient_of_the_whole():
     def loss(number, outputs):
         return {"loss": (number + 2) * (outputs * torch.arange(len(outputs))).sum().exp()}
 
+    assert [(e.prompt, e.answers[0].ids) for e in keep_last_sequences(examples)] == [
+        ([6], [7]),
+        ([0], [8, 9]),
+    ]
     split = SplitAnswers(examples)
     torch.testing.assert_close(split.join(score(split.examples)), score(examples))
     own = split.build_loss(loss, lambda pieces: [each.detach() for each in score(pieces)])
@@ -176,6 +181,10 @@ def test_recorded_log_probabilities_are_the_trainers(small, tmp_path):
     outputs = run_job("on_policy", TRAINING | {"heldout_examples": 2}, tmp_path / "a", **inputs)
     records = steps_of(outputs)
     assert max(each["log_ratio"] for each in records) < 1e-4 < abs(records[-1]["kl"])
+    for prefix in ("", "heldout_"):
+        assert records[-1][f"{prefix}reward/environment/vowels"] == pytest.approx(
+            records[-1][f"{prefix}reward"]
+        )
     config = {key: TRAINING[key] for key in ("rewards", "environment", "max_new_tokens")}
     config |= {"models": {"a": ["a"]}, "max_prompts": 2, "num_samples": 1}
     found = run_job("comparison", config, tmp_path / "b", **inputs, a=outputs["checkpoint"])
@@ -192,11 +201,13 @@ def test_an_array_records_the_same(small, tmp_path, monkeypatch, sampler, metric
         own["vllm"] = {"command": COMMAND}
     folders = {"a": SimpleNamespace(at=lambda _: task_of(tmp_path / "a", {}).progress_url)}
     monkeypatch.setattr(rollouts, "folders_of", lambda *_: folders)
+    monkeypatch.setattr(rollouts, "_FAILED_SECONDS", 0.0)
     inputs = small["caller"]
-    with ThreadPoolExecutor(2) as threads:
-        trainer = threads.submit(run_job, "on_policy", config, tmp_path / "a", **inputs)
-        run_job("rollouts", own, tmp_path / "b", **inputs)
-    assert max(each[metric] for each in steps_of(trainer.result())) < 1e-4
+    with ThreadPoolExecutor(1) as threads:
+        array = threads.submit(run_job, "rollouts", own, tmp_path / "b", **inputs)
+        outputs = run_job("on_policy", config, tmp_path / "a", **inputs)
+    array.result()
+    assert max(each[metric] for each in steps_of(outputs)) < 1e-4
 
 
 @pytest.mark.slow

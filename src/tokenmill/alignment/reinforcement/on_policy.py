@@ -322,11 +322,12 @@ class OnPolicy:
     ) -> bool:
         """True if all rewards are equal; raises TrainingError if there are none, or none have differed."""
         if rewards_pk.numel() < 2:
+            causes = [name for name in counts if "timeout" in name or name == "episode_error"]
             raise TrainingError(
                 "the answers of a step have no rewards",
                 where=f"step {step}",
                 expected="a number for every answer of some prompts",
-                got=", ".join(f"{count} times {name}" for name, count in counts.items() if "timeout" in name)
+                got=", ".join(f"{counts[name]} times {name}" for name in causes)
                 or "None of every function, replies of a judge without a score, or rows without an answer",
                 fix="try the rewards on some answers by hand",
             )

@@ -19,12 +19,14 @@ import torch
 from torch import Tensor
 
 from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.joined_answers import keep_last_sequences
 from tokenmill.alignment.planning.work import HeldModel
 from tokenmill.alignment.preferences.reward_model import scored_at_end
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
-from tokenmill.alignment.reinforcement.episodes import Episode, episodes_of, row_of
+from tokenmill.alignment.reinforcement.episodes import Episode, episodes_of, list_episodes, row_of
 from tokenmill.alignment.reinforcement.judge import RUBRIC, compile_template, ratings, write_case
 from tokenmill.alignment.reinforcement.reward_trial import Row, read_example_rows, try_rewards
+from tokenmill.alignment.reinforcement.trajectories import TERM_NAME
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.weights import Role
 from tokenmill.custom import import_custom
@@ -453,7 +455,7 @@ def name_terms(rewards: Sequence[Reward]) -> list[str]:
     """Return a different name for each reward; raises ConfigError if one is unfit for a tracker's metric."""
     names = ["environment"]
     for reward in rewards:
-        if not re.fullmatch(r"[\w.-]{0,60}", reward.name):
+        if not re.fullmatch(TERM_NAME, reward.name):
             raise ConfigError(
                 "the name of a reward is unfit for a metric",
                 where="rewards",
@@ -505,7 +507,7 @@ class Rewards:
         samples = samples_of(examples, self._session.tokenizer)
         self.counts = Counter(name for each in samples for name in each.problems)
         found = {
-            f"reward_{place}_{reward.kind}": (reward.weight, self._scores(reward, examples, samples))
+            f"reward_{place}_{reward.kind}": (reward.weight, self._score_sound(reward, examples, samples))
             for place, reward in enumerate(self._rewards)
         }
         found["reward_environment"] = (
@@ -519,6 +521,9 @@ class Rewards:
             terms.append([None if score is None else weight * score for score in scores])
             if known := [score for score in scores if score is not None and math.isfinite(score)]:
                 means[key] = means[name] = sum(known) / len(known)
+        for name, scores in _list_environment_terms(samples).items():
+            self.terms[name] = scores
+            means[name] = statistics.fmean(score for score in scores if score is not None)
         totals = [
             sum([term for term in own if term is not None] or [math.nan]) for own in zip(*terms, strict=True)
         ]
@@ -554,12 +559,25 @@ class Rewards:
                 key = (sample.question, tuple(sample.ids))
                 self._logged_extras.setdefault(key, {})[f"logged_{column}"] = value
 
+    def _score_sound(
+        self, reward: Reward, examples: Sequence[Example], samples: Sequence[RewardSample]
+    ) -> Scores:
+        """Return NaN for the prompts with a failed episode, which may lack all that a reward reads."""
+        size = len(examples[0].answers)
+        sound = [n for n, each in enumerate(examples) if not any(e.has_failed for e in list_episodes([each]))]
+        places = [number * size + k for number in sound for k in range(size)]
+        scores = (
+            self._scores(reward, [examples[n] for n in sound], [samples[n] for n in places]) if sound else ()
+        )
+        found = dict(zip(places, scores, strict=True))
+        return [found.get(place, math.nan) for place in range(len(samples))]
+
     def _scores(self, reward: Reward, examples: Sequence[Example], samples: Sequence[RewardSample]) -> Scores:
         tokenizer, everyone = self._session.tokenizer, self._session.world.everyone
         if isinstance(reward, ModelReward):
             assert self._model is not None
             if self._reader is None:
-                ended = [scored_at_end(example, tokenizer.special) for example in examples]
+                ended = [scored_at_end(each, tokenizer.special) for each in keep_last_sequences(examples)]
             else:
                 prompts = [example.prompt for example in examples for _ in example.answers]
                 ended = [
@@ -590,6 +608,13 @@ class Rewards:
             self._keep_logs(samples[len(found) : len(found) + len(own)], own_context)
             found += own
         return found
+
+
+def _list_environment_terms(samples: Sequence[RewardSample]) -> dict[str, Scores]:
+    """Return the scores of each term that an environment has named, by its metric."""
+    terms = [each.episode.terms if each.episode else {} for each in samples]
+    names = sorted({name for own in terms for name in own})
+    return {f"reward/environment/{name}": [own.get(name) for own in terms] for name in names}
 
 
 def _as_published(reader: Tokenizer, sample: RewardSample, *, is_text: bool) -> Example:

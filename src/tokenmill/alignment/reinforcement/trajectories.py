@@ -10,6 +10,7 @@ read and wrote. An agent that edits its history begins a further sequence.
 import itertools
 import math
 import numbers
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
@@ -23,6 +24,7 @@ __all__: list[str] = []
 
 COLUMN = "_episodes"
 TOOL_TIMEOUT = "tool_timeout"
+TERM_NAME = r"[\w.-]{0,60}"
 Row = Mapping[str, Any]
 
 
@@ -73,6 +75,13 @@ class Episode:
                     where=where,
                     expected="a finite number, a dict of such by name, or None where no reward applies",
                     got=f"{value!r:.200}",
+                )
+            if not re.fullmatch(TERM_NAME, name):
+                raise TrainingError(
+                    "the name of a reward is unfit for a metric",
+                    where=where,
+                    expected="at most 60 letters, digits and _ . -",
+                    got=f"{name!r:.200}",
                 )
         self.terms = {name: float(each) for name, each in known.items() if name}
         self.reward = sum(map(float, known.values())) if known else None
