@@ -176,6 +176,7 @@ def steps_of(outputs):
     return [each for each in metrics_of(outputs) if "log_ratio" in each]
 
 
+@pytest.mark.slow
 def test_recorded_log_probabilities_are_the_trainers(small, tmp_path):
     inputs = small["caller"]
     outputs = run_job("on_policy", TRAINING | {"heldout_examples": 2}, tmp_path / "a", **inputs)
@@ -199,7 +200,9 @@ def test_an_array_records_the_same(small, tmp_path, monkeypatch, sampler, metric
     own = {"trainer": "a", "definition": {"config": config}}
     if sampler == "vllm":
         own["vllm"] = {"command": COMMAND}
-    folders = {"a": SimpleNamespace(at=lambda _: task_of(tmp_path / "a", {}).progress_url)}
+    folders = {
+        "a": SimpleNamespace(at=lambda _: task_of(tmp_path / "a", {}).progress_url, num_shards=lambda: 0)
+    }
     monkeypatch.setattr(rollouts, "folders_of", lambda *_: folders)
     monkeypatch.setattr(rollouts, "_FAILED_SECONDS", 0.0)
     inputs = small["caller"]
@@ -235,11 +238,14 @@ def test_the_stock_client_streams_a_call(play):
     assert (type(example.answers[0]), episodes_of(example)[0].reward) == (Answer, 7.0)
 
 
+def test_the_manual_shows_the_agent_that_is_trained():
+    assert (ROOT / "tests/examples/agents/guessing.py").read_text() in (ROOT / "docs/agents.md").read_text()
+
+
 @pytest.mark.slow
 def test_the_agent_of_the_manual_trains(tmp_path, monkeypatch):
     pytest.importorskip("openai")
     folder = ROOT / "tests/examples/agents"
-    assert (folder / "guessing.py").read_text() in (ROOT / "docs/agents.md").read_text()
     monkeypatch.syspath_prepend(folder)
     monkeypatch.setenv("PYTHONPATH", str(folder), prepend=":")
     write_model(tmp_path)

@@ -27,6 +27,7 @@ def test_a_training_shows_its_terms_errors_and_episodes(small, tmp_path, monkeyp
         raise OSError(SCRIPT)
 
     monkeypatch.setattr(Ladder, "up", up)
+    monkeypatch.setattr("tokenmill.alignment.reinforcement.on_policy._MIN_FAILED_CALLS", 1000)
     monkeypatch.setattr(
         "lib.alignment_jobs.vowels", lambda completions, **_: [len(each) for each in completions]
     )
@@ -45,7 +46,9 @@ def test_a_training_shows_its_terms_errors_and_episodes(small, tmp_path, monkeyp
     assert "reward/brief" in [row[0] for row in figures["Training of "]["rows"]]
     assert "held-out reward/vowels" in [row[0] for row in figures["Before and after "]["rows"]]
     [[warning]] = figures["Warnings of the tools of "]["rows"]
-    assert warning == f"In {error['count']} episodes, first in step 1: up raised OSError('{SCRIPT}')"
+    message, _, line = warning.partition(" at ")
+    assert message == f"In {error['count']} episodes, first in step 1: up raised OSError('{SCRIPT}')"
+    assert "test_diagnosis.py" in line
     best, worst = figures["Episodes of step 1"]["items"]
     rewards = [float(each["note"].split(",")[0].split()[1]) for each in (best, worst)]
     assert rewards[0] > record["reward"] > rewards[1]

@@ -297,7 +297,7 @@ def test_an_array_runs_the_same_episodes(small, tmp_path, monkeypatch):
     [alone] = metrics_of(run_job("on_policy", config, tmp_path / "a", **small["caller"]))
     config |= {"rollouts": {"num_parts": 2, "timeout_seconds": 60}, "heldout_examples": 0}
     trainer = task_of(tmp_path / "b", small["caller"])
-    folders = {"b": SimpleNamespace(at=lambda _: trainer.progress_url)}
+    folders = {"b": SimpleNamespace(at=lambda _: trainer.progress_url, num_shards=lambda: 0)}
     monkeypatch.setattr(rollouts, "folders_of", lambda *_: folders)
     with ThreadPoolExecutor(1) as pool:
         own = {"trainer": "b", "definition": {"config": config}}

@@ -115,7 +115,7 @@ def test_samples_of_another_distribution_give_the_gradient_of_the_expected_rewar
 def train(tmp_path, monkeypatch):
     """Train beside a task that samples; returns the records of the steps."""
     folder = tmp_path / "policy"
-    folders = {"policy": SimpleNamespace(at=lambda _: task_of(folder, {}).progress_url)}
+    folders = {"policy": SimpleNamespace(at=lambda _: task_of(folder, {}).progress_url, num_shards=lambda: 0)}
     monkeypatch.setattr(rollouts, "folders_of", lambda *_: folders)
     monkeypatch.setattr(rollouts, "_FAILED_SECONDS", 0.0)
 

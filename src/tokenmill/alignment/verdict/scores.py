@@ -82,6 +82,8 @@ def compare(before: Scores, after: Scores, metric: str = "", confidence: float =
     (1.5, [-2.07, -0.93], 1)
     """
     metric = metric or after.metric
+    if metric not in before.values or metric not in after.values:  # an agent need not always name a term
+        return None
     columns = zip(before.values[metric], after.values[metric], after.weights, after.questions, strict=True)
     rows = [
         (old, new, weight, question)
