@@ -1,6 +1,7 @@
 """Rewards are tried on rows before the queue and in the job; a teacher needs only the student's ids."""
 
 import json
+import sys
 from dataclasses import replace
 
 import pytest
@@ -10,8 +11,10 @@ from lib.alignment_jobs import METHODS, ROWS, VOWELS, files, metrics_of, run_job
 import tokenmill
 from tokenmill import checkpoint
 from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.reinforcement.rewards import CheckerReward
 from tokenmill.alignment.reinforcement.teacher import score_by_teacher
 from tokenmill.errors import ConfigError, IdentityError, InputError
+from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 
 PYTHON = {"kind": "checker", "checker": "python", "column": "tests", "sandbox": {"allow": True}}
 JUDGE = {"kind": "judge", "endpoint": {"base_url": "http://127.0.0.1:9/v1", "model": "never asked"}}
@@ -48,8 +51,19 @@ def plan(folder, reward, rows):
     ],
 )
 def test_the_plan_refuses(folder, reward, row, words):
+    if reward is PYTHON and not Sandbox(SandboxConfig(allow=True)).is_confined():
+        pytest.skip("a plan runs programs only in a confined sandbox")
     with pytest.raises((ConfigError, InputError), match=f"(?s){words}"):
         plan(folder, reward, [row] * 3)
+
+
+@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="programs run on Linux only")
+def test_only_the_job_tries_tests_in_a_weak_isolation():
+    reward = CheckerReward(checker="python", sandbox=SandboxConfig(allow=True, isolation="limits"))
+    rows = [{"prompt": "Double it.", "answer": "assert True"}]
+    reward.try_rows(rows, has_episodes=False, is_plan=True)
+    with pytest.raises(InputError, match="an empty program passes"):
+        reward.try_rows(rows, has_episodes=False, is_plan=False)
 
 
 def test_a_column_may_begin_in_later_rows(folder):

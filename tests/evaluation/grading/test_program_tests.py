@@ -3,6 +3,7 @@
 import base64
 import json
 import pickle
+import sys
 import zlib
 
 import pytest
@@ -16,12 +17,13 @@ from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 from tokenmill.evaluation.tasks.definitions import read_definition
 from tokenmill.evaluation.tasks.items import Problem, whole_file
 
+pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="programs run on Linux only")
 ALLOWED = SandboxConfig(allow=True)
 FUNCTION = "def twice(x):\n    return {}"
 METHOD = "class Solution:\n    def twice(self, x: Optional[int]) -> int:\n        return {}"
 SCRIPT = (
-    "import sys\ndef main():\n    x = int(input())\n    print('x', file=sys.stderr)\n    print({})\n    exit()\n"
-    "if __name__ == '__main__':\n    main()"
+    "import sys\ndef main():\n    x = int(input())\n    print('x', file=sys.stderr)\n    print({})\n"
+    "    exit()\nif __name__ == '__main__':\n    main()"
 )
 ASSERTIONS = ["assert twice(4321) == 8642", "assert math.isclose(twice(one), 2)"]
 STDIN = [{"input": "4321\n", "output": "8642\n", "testtype": "stdin"}]
@@ -131,7 +133,8 @@ def test_other_values_are_no_tests(value):
         as_text(value, {})
 
 
-def test_an_evaluation_refuses_a_bare_value_as_tests():
-    problem = Problem(id="", task="", prompt_version="", query="", answers=("{'a': 1}",), judge="python")
+@pytest.mark.parametrize("tests", ["{'a': 1}", ""])
+def test_an_evaluation_refuses_tests_that_every_program_passes(tests):
+    problem = Problem(id="", task="", prompt_version="", query="", answers=(tests,), judge="python")
     with pytest.raises(InputError, match="no tests"):
         judge([problem], ["pass"], Sandbox(ALLOWED))

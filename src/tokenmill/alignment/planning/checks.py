@@ -29,7 +29,7 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
     """
     _check_whole_models(config, request)
     with naming_job(request.job):
-        try_rewards(config, read_rows_at(request.origins.get("examples")))
+        try_rewards(config, read_rows_at(request.origins.get("examples")), is_plan=True)
     warnings = [*_check_lora(config, request), *_check_rules(config, request)]
     with naming_job(request.job):
         warnings += check_optimizer(config.optimizer) if isinstance(config, TuningConfig) else ()

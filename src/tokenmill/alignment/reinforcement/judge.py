@@ -88,14 +88,14 @@ def write_case(
         raise ValueError(str(error)) from error
 
 
-def ratings(
+def rate_cases(
     config: EndpointConfig,
     rubric: str,
     cases: Sequence[str],
     options: Mapping[str, Any],
     counts: Counter[str],
 ) -> list[float]:
-    """Ratings from 0 to 1 of some cases; NaN where the judge's reply holds none.
+    """Return ratings from 0 to 1 of some cases; NaN where the judge's reply holds none.
 
     ``options`` are further fields of a request. ``counts`` gets the replies that were cut off before a score.
 
@@ -127,3 +127,12 @@ def ratings(
         counts[TRUNCATED] += num_cut
         _log.warning("%d replies of the judge were cut off before a score: raise its max_tokens", num_cut)
     return [_SCORES.index(int(each[1])) / (len(_SCORES) - 1) if each else math.nan for each in found]
+
+
+def ratings(config: EndpointConfig, rubric: str, pairs: Sequence[tuple[str, str]]) -> list[float]:
+    """Return ratings from 0 to 1 of questions with their answers; NaN where the judge's reply holds none.
+
+    Deprecated: use a reward of the kind ``judge``.
+    """
+    cases = [write_case("", {}, question, answer, ()) for question, answer in pairs]
+    return rate_cases(config, rubric, cases, {"max_tokens": 32}, Counter())

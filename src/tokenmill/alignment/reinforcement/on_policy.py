@@ -368,7 +368,11 @@ class OnPolicy:
         if self._config.beta or self._distills:
             model = self._reference or self._policy
             with model.loaded() if self._reference else model.without_adapters():
-                reference = score_by_teacher(partial(score, model), examples, model.config.vocab_size, old)
+                vocab_size = model.config.vocab_size
+                if vocab_size < self._policy.config.vocab_size:
+                    reference = score_by_teacher(partial(score, model), examples, vocab_size, old)
+                else:
+                    reference = score(model)
         if self._config.has_values:
             values = score(self.updaters[1].model)
         return list(map(Experience, rewards_pk.flatten().tolist(), old, reference, values))

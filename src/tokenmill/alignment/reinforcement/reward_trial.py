@@ -30,11 +30,11 @@ class ReadsRows(Protocol):
     def needed_columns(self) -> set[str]:
         """Return the names of the columns that it cannot do without."""
 
-    def try_rows(self, rows: Sequence[Row], *, has_episodes: bool) -> None:
+    def try_rows(self, rows: Sequence[Row], *, has_episodes: bool, is_plan: bool) -> None:
         """Raise a TokenmillError if answers to these rows could not be scored."""
 
 
-def try_rewards(config: object, rows: Iterator[Row]) -> None:
+def try_rewards(config: object, rows: Iterator[Row], *, is_plan: bool = False) -> None:
     """Raise what the ``rewards`` of a job's config, if it has any, raise for the first rows."""
     given = getattr(config, "rewards", ())
     rewards = [each for each in given if isinstance(each, ReadsRows)] if isinstance(given, tuple) else []
@@ -51,7 +51,7 @@ def try_rewards(config: object, rows: Iterator[Row]) -> None:
             tried.append(row)
             missing -= row.keys()
     for reward in rewards:
-        reward.try_rows(tried, has_episodes=bool(getattr(config, "environment", None)))
+        reward.try_rows(tried, has_episodes=bool(getattr(config, "environment", None)), is_plan=is_plan)
 
 
 def read_example_rows(files: Mapping[str, str]) -> Iterator[Row]:
@@ -88,7 +88,7 @@ def read_rows_at(origin: InputOrigin | None) -> Iterator[Row]:
 
 
 def _predict_columns(row: Row, config: PrepareConfig) -> Row | None:
-    """Return the columns that ``RowEncoder.prompts`` keeps, found without a tokenizer; None if it is dropped."""
+    """Return the columns that ``RowEncoder.prompts`` keeps, without a tokenizer; None for a dropped row."""
     try:
         with row_errors():
             source = PublishedRow(renamed(row, config.columns), as_chat=config.as_chat)

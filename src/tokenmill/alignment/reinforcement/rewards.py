@@ -11,7 +11,6 @@ import statistics
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from decimal import Decimal
 from types import SimpleNamespace
 from typing import Any, Literal, NamedTuple
 
@@ -23,14 +22,15 @@ from tokenmill.alignment.planning.work import HeldModel
 from tokenmill.alignment.preferences.reward_model import scored_at_end
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
 from tokenmill.alignment.reinforcement.episodes import Episode, episodes_of, row_of
-from tokenmill.alignment.reinforcement.judge import RUBRIC, compile_template, ratings, write_case
+from tokenmill.alignment.reinforcement.judge import RUBRIC, compile_template, rate_cases, write_case
 from tokenmill.alignment.reinforcement.reward_trial import Row, read_example_rows, try_rewards
+from tokenmill.alignment.reinforcement.right_answers import has_column, read_right_answers
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.weights import Role
 from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError, InputError, TrainingError
 from tokenmill.evaluation.grading.answers import PYTHON, TIMEOUT, GradedAnswer, check_judge, judge
-from tokenmill.evaluation.grading.program_tests import LAYOUTS, tests_as_text
+from tokenmill.evaluation.grading.program_tests import LAYOUTS
 from tokenmill.evaluation.grading.rewards import (
     RewardContext,
     TrainerState,
@@ -75,7 +75,6 @@ Scores = Sequence[float | None]
 """For each answer a number; NaN if it is unknown; None if this reward does not apply to its prompt."""
 _NUM_EMPTY_PROGRAMS = 3
 """Rows whose tests are tried with an empty program."""
-_ABSENT = object()
 _log = logging.getLogger(__name__)
 
 
@@ -221,7 +220,7 @@ class FunctionReward:
         """As ``ReadsRows.needed_columns``."""
         return find_needed_columns(self.function)
 
-    def try_rows(self, rows: Sequence[Row], *, has_episodes: bool) -> None:
+    def try_rows(self, rows: Sequence[Row], *, has_episodes: bool, is_plan: bool) -> None:
         """Raise ConfigError if the function cannot take its arguments; it is not called."""
         check_signature(self.function, set(["environments"] if has_episodes else []).union(*rows))
 
@@ -265,16 +264,16 @@ class CheckerReward:
         """As ``ReadsRows.needed_columns``."""
         return {self.column.partition(".")[0]}
 
-    def try_rows(self, rows: Sequence[Row], *, has_episodes: bool) -> None:
-        """Raise InputError if the column is missing or of another type, or an empty program passes its tests."""
+    def try_rows(self, rows: Sequence[Row], *, has_episodes: bool, is_plan: bool) -> None:
+        """Raise InputError if the column is missing or unreadable, or an empty program passes its tests."""
         samples = [RewardSample(row, (), "pass", is_finished=True) for row in rows]
-        if all(self._find_value(row) is _ABSENT for row in rows):
+        if not any(has_column(row, self.column) for row in rows):
             what = "the rows lack the column with the right answer"
             raise self._refusal(what, samples[0], self.column, ", ".join(rows[0]))
         known = []
         for sample in samples:
             try:
-                if accepted := self._read_accepted(sample.columns):
+                if accepted := read_right_answers(sample.columns, self.column, self.checker):
                     known.append((sample, accepted))
             except ValueError as error:
                 expected = LAYOUTS if self.checker == PYTHON else "a text, a number, or a list of these"
@@ -282,10 +281,10 @@ class CheckerReward:
                 raise self._refusal(what, sample, expected, str(error)) from error
         if self.checker != PYTHON:
             return
-        try:
-            grades = self._judge(known[:_NUM_EMPTY_PROGRAMS])
-        except ConfigError:  # a login node may lack the isolation that the job's nodes have
+        # The permission is for the job's nodes: where one plans, the rows' code runs confined or not at all.
+        if is_plan and not Sandbox(self.sandbox).is_confined():
             return
+        grades = self._judge(known[:_NUM_EMPTY_PROGRAMS])
         for (sample, accepted), grade in zip(known, grades, strict=False):
             if grade.right:
                 what = f"an empty program passes the tests in the column {self.column}"
@@ -301,7 +300,7 @@ class CheckerReward:
 
         def read(sample: RewardSample) -> tuple[str, ...]:
             if id(sample.columns) not in by_row:
-                by_row[id(sample.columns)] = self._read_accepted(sample.columns)
+                by_row[id(sample.columns)] = read_right_answers(sample.columns, self.column, self.checker)
             return by_row[id(sample.columns)]
 
         accepted = _read_rows(read, samples, counts)
@@ -321,30 +320,6 @@ class CheckerReward:
                 Problem(id="", task="", prompt_version="", query=query, answers=accepted, judge=self.checker)
             )
         return judge(problems, [sample.final for sample, _ in pairs], Sandbox(self.sandbox), is_chat=True)
-
-    def _find_value(self, row: Row) -> Any:
-        value: Any = row
-        for key in [self.column] if self.column in row else self.column.split("."):
-            value = value.get(key, _ABSENT) if isinstance(value, Mapping) else _ABSENT
-        return value
-
-    def _read_accepted(self, row: Row) -> tuple[str, ...]:
-        """Return the right answers of a row, or its tests; raises ValueError for a value of another type."""
-        value = self._find_value(row)
-        if value is None or value is _ABSENT:
-            return ()
-        if self.checker == PYTHON:
-            tests = tests_as_text(value, row)
-            return (tests,) if tests else ()
-        texts = []
-        for each in value if isinstance(value, list) else [value]:
-            if isinstance(each, float):  # tables with gaps store 72 as 72.0
-                texts.append(f"{Decimal(str(each)):f}".removesuffix(".0"))
-            elif isinstance(each, str | int):
-                texts.append(str(each))
-            elif each is not None:
-                raise ValueError(f"{type(each).__name__} {each!r:.100}")
-        return tuple(filter(None, texts))
 
     def _refusal(self, what: str, sample: RewardSample, expected: str, got: str) -> InputError:
         return InputError(
@@ -383,7 +358,7 @@ class JudgeReward:
         """As ``ReadsRows.needed_columns``."""
         return set(compile_template(self.template)[1]) if self.template else set()
 
-    def try_rows(self, rows: Sequence[Row], *, has_episodes: bool) -> None:
+    def try_rows(self, rows: Sequence[Row], *, has_episodes: bool, is_plan: bool) -> None:
         """Raise InputError if the template fits none of the rows; the judge is not asked."""
         problems = []
         for row in rows:
@@ -412,7 +387,7 @@ class JudgeReward:
             options["chat_template_kwargs"] = dict(self.chat_template_kwargs)
         cases = _read_rows(self._write_case, samples, counts)
         known = [case for case in cases if case is not None]
-        rated = iter(ratings(self.endpoint, self.rubric, known, options, counts))
+        rated = iter(rate_cases(self.endpoint, self.rubric, known, options, counts))
         return [math.nan if case is None else next(rated) for case in cases]
 
 

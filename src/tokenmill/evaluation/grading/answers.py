@@ -26,7 +26,7 @@ from types import MappingProxyType
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.grading.math_values import check_installed, compare_values
 from tokenmill.evaluation.grading.program_runs import run_tests
-from tokenmill.evaluation.grading.program_tests import LAYOUTS, Pairs, Tests, read_tests
+from tokenmill.evaluation.grading.program_tests import LAYOUTS, Pairs, Script, Tests, read_tests
 from tokenmill.evaluation.grading.programs import chat_program, chat_script, parse_code
 from tokenmill.evaluation.grading.sandbox import ProgramResult, Sandbox, SandboxConfig, refusal_error
 from tokenmill.evaluation.tasks.items import REPLY, Problem
@@ -312,6 +312,14 @@ def judge(
     ]
 
 
+def program_of(problem: Problem, written: str) -> str:
+    """Return the query, the generation and then the tests in ``answers[0]``, as in HumanEval.
+
+    Deprecated: use ``tokenmill.evaluation.grading.answers.judge``.
+    """
+    return f"{problem.query}{written}\n{problem.answers[0]}"
+
+
 def _run_programs(
     pairs: Sequence[tuple[Problem, str]], sandbox: Sandbox | None, is_chat: bool
 ) -> list[ProgramResult | None]:
@@ -333,6 +341,8 @@ def _read_problem_tests(problem: Problem) -> Tests:
         tests = read_tests(problem.answers[0] if len(problem.answers) == 1 else problem.answers)
         if isinstance(tests, Pairs) and not tests.inputs:
             raise ValueError("no inputs")
+        if isinstance(tests, Script) and not tests.code.strip():
+            raise ValueError("an empty text, which every program passes")
     except ValueError as error:
         where = f"task {problem.task}, item {problem.id}"
         raise InputError("the answers are no tests", where=where, expected=LAYOUTS, got=str(error)) from error

@@ -39,10 +39,14 @@ def encode(value: Any) -> Any:
     for name, kind in _COLLECTIONS.items():
         if isinstance(value, kind):
             return [name, [encode(each) for each in value]]
-    if isinstance(value, complex):
-        return ["complex", [value.real, value.imag]]
     if hasattr(value, "tolist"):  # arrays and numbers of numpy
         return encode(value.tolist())
+    return _encode_other(value)
+
+
+def _encode_other(value: Any) -> list[Any]:
+    if isinstance(value, complex):
+        return ["complex", [value.real, value.imag]]
     if isinstance(value, range):
         return ["range", [value.start, value.stop, value.step]]
     if isinstance(value, numbers.Number) and hasattr(value, "as_integer_ratio"):

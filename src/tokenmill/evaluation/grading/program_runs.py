@@ -148,16 +148,19 @@ def _take_out(node: ast.expr, names: set[str], expressions: list[str]) -> ast.ex
 
     if not needs_program(node):
         return node
+    found: ast.expr
     match node:
         case ast.Compare(left, operators, others) if not all(map(needs_program, [left, *others])):
-            return ast.Compare(take(left), operators, list(map(take, others)))
+            found = ast.Compare(take(left), operators, list(map(take, others)))
         case ast.BoolOp(operator, values):
-            return ast.BoolOp(operator, list(map(take, values)))
+            found = ast.BoolOp(operator, list(map(take, values)))
         case ast.UnaryOp(ast.Not(), operand):
-            return ast.UnaryOp(ast.Not(), take(operand))
+            found = ast.UnaryOp(ast.Not(), take(operand))
         case ast.Call(ast.Attribute(ast.Name("math"), "isclose") as function, arguments, keywords):
-            return ast.Call(function, list(map(take, arguments)), keywords)
+            found = ast.Call(function, list(map(take, arguments)), keywords)
         case ast.Call(ast.Name("abs") as function, [ast.BinOp(left, ast.Sub(), right)], []):
-            return ast.Call(function, [ast.BinOp(take(left), ast.Sub(), take(right))], [])
-    expressions.append(ast.unparse(node))
-    return ast.Subscript(ast.Name(program_driver.VALUES), ast.Constant(len(expressions) - 1))
+            found = ast.Call(function, [ast.BinOp(take(left), ast.Sub(), take(right))], [])
+        case _:
+            found = ast.Subscript(ast.Name(program_driver.VALUES), ast.Constant(len(expressions)))
+            expressions.append(ast.unparse(node))
+    return found

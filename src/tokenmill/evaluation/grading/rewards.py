@@ -37,7 +37,7 @@ class TrainerState:
 
 @dataclass
 class RewardContext:
-    """What a call of a reward function reads of the training, and what it logs."""
+    """The training's state for one call of a reward function, and what that call logs."""
 
     trainer_state: TrainerState = field(default_factory=TrainerState)
     metrics: list[tuple[str, float]] = field(default_factory=list)

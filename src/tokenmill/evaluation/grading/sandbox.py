@@ -176,6 +176,13 @@ class Sandbox:
             raise refusal_error(trial)
         return trial.isolation
 
+    def is_confined(self) -> bool:
+        """Return whether programs can run here with neither outside files nor the network in reach."""
+        try:
+            return self.find_isolation() not in GAPS
+        except ConfigError:
+            return False
+
     def run(self, program: str) -> ProgramResult:
         """Run one program; see ``run_many``."""
         return self.run_many([program])[0]

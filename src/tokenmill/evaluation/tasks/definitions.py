@@ -175,9 +175,12 @@ def _build_test_reader(task: GenerativeDefinition, templates: "_Templates") -> C
         if not isinstance(task.answers, str) and len(value) == 1:
             [value] = value
         try:
-            return (tests_as_text(value, row),)
+            tests = tests_as_text(value, row)
         except ValueError as error:
             raise ValueError(f"the answers are no tests: expected {LAYOUTS}, got {error}") from error
+        if not tests:
+            raise ValueError("the row has no tests, so every program would pass")
+        return (tests,)
 
     return read_row
 

@@ -1,0 +1,43 @@
+"""The right answers of a row, or its tests, as a checker takes them. No other value is made a text."""
+
+from collections.abc import Mapping
+from decimal import Decimal
+from typing import Any
+
+from tokenmill.evaluation.grading.answers import PYTHON
+from tokenmill.evaluation.grading.program_tests import tests_as_text
+
+__all__: list[str] = []
+
+_ABSENT = object()
+
+
+def has_column(row: Mapping[str, Any], column: str) -> bool:
+    """Return whether a row has a column, even as null; dots lead into a nested one."""
+    return _find_value(row, column) is not _ABSENT
+
+
+def read_right_answers(row: Mapping[str, Any], column: str, checker: str) -> tuple[str, ...]:
+    """Return the right answers of a row, or its tests; raises ValueError for a value of another type."""
+    value = _find_value(row, column)
+    if value is None or value is _ABSENT:
+        return ()
+    if checker == PYTHON:
+        tests = tests_as_text(value, row)
+        return (tests,) if tests else ()
+    texts = []
+    for each in value if isinstance(value, list) else [value]:
+        if isinstance(each, float):  # tables with gaps store 72 as 72.0
+            texts.append(f"{Decimal(str(each)):f}".removesuffix(".0"))
+        elif isinstance(each, str | int):
+            texts.append(str(each))
+        elif each is not None:
+            raise ValueError(f"{type(each).__name__} {each!r:.100}")
+    return tuple(filter(None, texts))
+
+
+def _find_value(row: Mapping[str, Any], column: str) -> Any:
+    value: Any = row
+    for key in [column] if column in row else column.split("."):
+        value = value.get(key, _ABSENT) if isinstance(value, Mapping) else _ABSENT
+    return value
