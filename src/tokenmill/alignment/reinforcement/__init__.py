@@ -4,6 +4,8 @@ sampling or rollouts ─▶ rewards, judge ─▶ experience ─▶ on_policy; f
 
 environments (tools and their schemas) ─▶ episodes (several turns) ─▶ sampling; calculator is an example
 
+reward_trial tries rewards on the first rows; right_answers reads a checker's column; teacher scores padding
+
 vllm_sampler takes the place of the engine in the tasks of rollouts
 """
 
