@@ -6,6 +6,8 @@ environments (options, tools' schemas) ─▶ tool_episodes, or agent_episodes b
 ─▶ sampling; an episode runs in episode_pool, reaches custom code by calls, and leaves trajectories.
 calculator is an example
 
+reward_trial tries rewards on the first rows; right_answers reads a checker's column; teacher scores padding
+
 vllm_sampler takes the place of the engine in the tasks of rollouts
 """
 
