@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import ssl
 import time
 from typing import Any
 
@@ -11,6 +12,8 @@ CALL_SECONDS = 0.1
 NUM_TURNS = 6
 waits: list[list[float]] = []
 """For each episode the seconds of its calls."""
+_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+"""Unused; without one, each client loads all certificates and blocks the episodes' event loop."""
 _numbers = itertools.count(1)
 
 
@@ -42,7 +45,7 @@ async def play(row: dict[str, Any], endpoint: Any) -> float:
     waits.append(own)
     messages: list[Any] = [{"role": "user", "content": row["prompt"]}]
     headers = {"Authorization": f"Bearer {endpoint.api_key}"}
-    async with httpx.AsyncClient(headers=headers, trust_env=False, timeout=60) as client:
+    async with httpx.AsyncClient(headers=headers, trust_env=False, timeout=60, verify=_TLS) as client:
         for _ in range(NUM_TURNS):
             body = {"messages": messages, "max_tokens": 4}
             response = await client.post(f"{endpoint.base_url}/chat/completions", json=body)

@@ -21,9 +21,10 @@ from lib.vllm_stand_in import COMMAND
 import tokenmill
 from tokenmill.alignment.examples import Answer, Example, JoinedAnswer
 from tokenmill.alignment.joined_answers import SplitAnswers, keep_last_sequences
-from tokenmill.alignment.reinforcement import agent_episodes, rollouts
+from tokenmill.alignment.reinforcement import rollouts
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
 from tokenmill.alignment.reinforcement.episodes import Episodes, episodes_of
+from tokenmill.alignment.reinforcement.multi_turn import agent_episodes
 from tokenmill.errors import ConfigError, TrainingError
 from tokenmill.parallel.collectives import alone
 from tokenmill.tokens.files import load_tokenizer

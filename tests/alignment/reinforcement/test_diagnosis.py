@@ -27,7 +27,7 @@ def test_a_training_shows_its_terms_errors_and_episodes(small, tmp_path, monkeyp
         raise OSError(SCRIPT)
 
     monkeypatch.setattr(Ladder, "up", up)
-    monkeypatch.setattr("tokenmill.alignment.reinforcement.on_policy._MIN_FAILED_CALLS", 1000)
+    monkeypatch.setattr("tokenmill.alignment.reinforcement.diagnosis._MIN_FAILED_CALLS", 1000)
     monkeypatch.setattr(
         "lib.alignment_jobs.vowels", lambda completions, **_: [len(each) for each in completions]
     )

@@ -21,8 +21,8 @@ from tokenmill.alignment.reinforcement import rollouts
 from tokenmill.alignment.reinforcement.calculator import calculate
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig, schema_of
 from tokenmill.alignment.reinforcement.episodes import Episodes, episodes_of
+from tokenmill.alignment.reinforcement.multi_turn.tool_episodes import ToolEpisode
 from tokenmill.alignment.reinforcement.rewards import FunctionReward, samples_of
-from tokenmill.alignment.reinforcement.tool_episodes import ToolEpisode
 from tokenmill.errors import ConfigError, InputError, TrainingError
 from tokenmill.executors.job import TaskStopped
 from tokenmill.parallel.collectives import alone

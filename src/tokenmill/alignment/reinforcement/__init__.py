@@ -2,9 +2,10 @@
 
 sampling or rollouts ─▶ rewards, judge ─▶ experience ─▶ on_policy; formulas: policy_gradients
 
-environments (options, tools' schemas) ─▶ tool_episodes, or agent_episodes behind agent_server ─▶ episodes
-─▶ sampling; an episode runs in episode_pool, reaches custom code by calls, and leaves trajectories.
-calculator is an example
+
+environments (options, tools' schemas) ─▶ multi_turn ─▶ episodes ─▶ sampling; calculator is an example
+
+reward_samples has answers as rewards read them
 
 reward_trial tries rewards on the first rows; right_answers reads a checker's column; teacher scores padding
 

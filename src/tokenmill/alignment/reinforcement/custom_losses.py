@@ -9,7 +9,7 @@ from tokenmill.custom import Interface, blaming, name_of, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.values import ByName
 
-__all__ = ["PolicySample", "PolicyLoss"]
+__all__ = ["PolicyLoss", "PolicySample"]
 
 
 class PolicySample(NamedTuple):

@@ -2,6 +2,7 @@
 
 import json
 import math
+import statistics
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -10,12 +11,17 @@ import torch
 from torch import Tensor
 
 from tokenmill.alignment.examples import Example
-from tokenmill.alignment.reinforcement.episodes import episodes_of
-from tokenmill.alignment.reinforcement.rewards import RewardSample, Scores, samples_of
+from tokenmill.alignment.reinforcement.episodes import episodes_of, list_episodes
+from tokenmill.alignment.reinforcement.reward_samples import RewardSample, Scores, samples_of
+from tokenmill.errors import TrainingError
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
 
+MAX_FAILING_STEPS = 5
+"""First steps within which some tool call must succeed."""
+_MIN_FAILED_CALLS = 8
+"""Fewer may all be the mistakes of the policy."""
 _MAX_TURNS = 100
 _MAX_EPISODE_CHARACTERS = 40_000
 _MAX_ERROR_KINDS = 10
@@ -31,6 +37,18 @@ class ScoredBatch(NamedTuple):
     """As ``Rewards.terms``."""
 
 
+def average_metrics(records: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    """Mean of each metric; a record that lacks it has 0."""
+    names = {name for each in records for name in each}
+    return {name: sum(each.get(name, 0.0) for each in records) / len(records) for name in sorted(names)}
+
+
+def average_terms(records: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    """Return the mean of each term over the records that have it."""
+    names = dict.fromkeys(name for each in records for name in each)
+    return {name: statistics.fmean(each[name] for each in records if name in each) for name in names}
+
+
 def describe_rewards(batches: Sequence[ScoredBatch]) -> dict[str, float]:
     """Return the deviation of the rewards, and the share of prompts whose answers all have the same one.
 
@@ -44,6 +62,28 @@ def describe_rewards(batches: Sequence[ScoredBatch]) -> dict[str, float]:
     if rewards_pk.shape[1] > 1:
         found["frac_reward_zero_std"] = float((rewards_pk == rewards_pk[:, :1]).all(dim=1).double().mean())
     return found
+
+
+def check_tools(examples: Sequence[Example], state: dict[str, Any], step: int, num_steps: int) -> None:
+    """Raise TrainingError if all calls of tools have raised in the first steps; ``state`` counts them."""
+    if state.get("any_call_succeeded"):
+        return
+    episodes = list_episodes(examples)
+    problems = Counter(name for each in episodes for name in each.problems)
+    num_failed = problems["tool_error"] + problems["unknown_tool"] + problems["tool_timeout"]
+    if sum(each.num_calls for each in episodes) > num_failed:
+        state["any_call_succeeded"] = True
+        return
+    count = state["num_failed_calls"] = state.get("num_failed_calls", 0) + problems["tool_error"]
+    errors = [each.error for each in episodes if each.error]
+    if errors and count >= _MIN_FAILED_CALLS and step >= min(MAX_FAILING_STEPS, num_steps):
+        raise TrainingError(
+            f"all {count} calls of tools have failed",
+            where=f"steps 1 to {step}",
+            expected="some calls that return",
+            got=Counter(errors).most_common(1)[0][0],
+            fix="fix the tool and run the same command again; if the calls are wrong, begin with SFT",
+        )
 
 
 def describe_errors(batches: Sequence[ScoredBatch]) -> dict[str, Any]:

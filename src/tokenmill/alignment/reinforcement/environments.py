@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill.alignment.reinforcement.calls import Caller, CallTimeoutError
+from tokenmill.alignment.reinforcement.multi_turn.calls import Caller, CallTimeoutError
 from tokenmill.custom import import_custom
 from tokenmill.errors import ConfigError
 from tokenmill.native import optional

@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill.alignment.examples import Answer, Example
-from tokenmill.alignment.reinforcement.agent_episodes import AgentEpisode, AgentSetup
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
-from tokenmill.alignment.reinforcement.episode_pool import EpisodePool, Play, Sampler, Turn
-from tokenmill.alignment.reinforcement.tool_episodes import ToolEpisode, ToolSetup
-from tokenmill.alignment.reinforcement.trajectories import COLUMN, Episode, Row, join_group
+from tokenmill.alignment.reinforcement.multi_turn.agent_episodes import AgentEpisode, AgentSetup
+from tokenmill.alignment.reinforcement.multi_turn.episode_pool import EpisodePool, Play, Sampler, Turn
+from tokenmill.alignment.reinforcement.multi_turn.tool_episodes import ToolEpisode, ToolSetup
+from tokenmill.alignment.reinforcement.multi_turn.trajectories import COLUMN, Episode, Row, join_group
 from tokenmill.errors import TrainingError
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -154,7 +154,7 @@ class Episodes:
         config, tokenizer = self._config, self._tokenizer
         names = [(name, f"{name}/{number}") for name in rows for number in range(num_samples)]
         if config.agent and rows:
-            from tokenmill.alignment.reinforcement.agent_server import serve_agents
+            from tokenmill.alignment.reinforcement.multi_turn.agent_server import serve_agents
 
             running: dict[str, AgentEpisode] = {}
             with serve_agents(running) as base_url:

@@ -26,11 +26,13 @@ from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.reinforcement.diagnosis import (
     ScoredBatch,
+    average_metrics,
+    average_terms,
+    check_tools,
     choose_episodes,
     describe_errors,
     describe_rewards,
 )
-from tokenmill.alignment.reinforcement.episodes import list_episodes
 from tokenmill.alignment.reinforcement.experience import (
     Experience,
     advantages_of,
@@ -62,10 +64,6 @@ __all__ = ["run"]
 
 MAX_FLAT_STEPS = 20
 """First steps within which some rewards must differ."""
-MAX_FAILING_STEPS = 5
-"""First steps within which some tool call must succeed."""
-_MIN_FAILED_CALLS = 8
-"""Fewer may all be the mistakes of the policy."""
 _NUM_SHOWN = 8
 _MISMATCH_FACTOR = 5
 """Multiple of the first step's mismatch above which the sampler's weights are suspect."""
@@ -265,12 +263,14 @@ class OnPolicy:
         scored = []
         for number in range(first, first + (config.max_sampling_rounds if config.dynamic_sampling else 1)):
             sampled, staleness = self._sample(step, number)
-            self._check_tools(sampled, step)
+            if config.environment and not config.environment.agent:
+                check_tools(sampled, self.state, step, self.num_steps)
             own_pk, terms = self._reward(sampled)
             scored.append(ScoredBatch(sampled, own_pk, self._rewards.terms))
             if self._distills:  # needs no rewards
                 own_pk = own_pk.nan_to_num()
-                own_pk[[not _has_samples(each) for each in sampled]] = math.nan
+                # An episode may have failed before its first turn.
+                own_pk[[not all(one.num_scored for one in each.answers) for each in sampled]] = math.nan
             is_known = own_pk.isfinite().all(dim=1)
             examples += [example for example, known in zip(sampled, is_known, strict=True) if known]
             rewards.append(own_pk[is_known])
@@ -292,30 +292,6 @@ class OnPolicy:
         metrics["missing_prompts"] = max(0, wanted - len(useful))
         kept = (useful or list(range(len(examples))))[:wanted]
         return [examples[place] for place in kept], rewards_pk[kept], metrics
-
-    def _check_tools(self, examples: Sequence[Example], step: int) -> None:
-        """Raise TrainingError if all calls of tools have raised in the first steps."""
-        environment = self._config.environment
-        if not environment or environment.agent or self.state.get("any_call_succeeded"):
-            return
-        episodes = list_episodes(examples)
-        problems = Counter(name for each in episodes for name in each.problems)
-        num_failed = problems["tool_error"] + problems["unknown_tool"] + problems["tool_timeout"]
-        if sum(each.num_calls for each in episodes) > num_failed:
-            self.state["any_call_succeeded"] = True
-            return
-        count = self.state["num_failed_calls"] = (
-            self.state.get("num_failed_calls", 0) + problems["tool_error"]
-        )
-        errors = [each.error for each in episodes if each.error]
-        if errors and count >= _MIN_FAILED_CALLS and step >= min(MAX_FAILING_STEPS, self.num_steps):
-            raise TrainingError(
-                f"all {count} calls of tools have failed",
-                where=f"steps 1 to {step}",
-                expected="some calls that return",
-                got=Counter(errors).most_common(1)[0][0],
-                fix="fix the tool and run the same command again; if the calls are wrong, begin with SFT",
-            )
 
     def _check_rewards(
         self, examples: Sequence[Example], rewards_pk: Tensor, counts: Counter[str], step: int
@@ -436,9 +412,7 @@ class OnPolicy:
                 write_episodes(task.job_url, step, choose_episodes(batches, self._session.tokenizer))
             except (StorageError, OSError) as error:
                 task.log.warning("the episodes of step %d are not recorded: %s", step, error)
-        names = dict.fromkeys(name for each in means for name in each)
-        terms = {name: statistics.fmean(each[name] for each in means if name in each) for name in names}
-        return terms | describe_rewards(batches) | describe_errors(batches)
+        return average_terms(means) | describe_rewards(batches) | describe_errors(batches)
 
     def _describe(
         self, samples: Sequence[RewardSample], batch: Sequence[Experience], step: int
@@ -502,15 +476,4 @@ class OnPolicy:
             for critic in self.updaters[1:]:
                 metrics = critic.update(step, critic.model.learn_each(read, value_loss(config, own)))
                 found[-1] |= {f"value_{name}": value for name, value in metrics.items()}
-        return _means(found)
-
-
-def _has_samples(example: Example) -> bool:
-    """Return False if an episode has failed before its first turn."""
-    return all(answer.num_scored for answer in example.answers)
-
-
-def _means(records: Sequence[Mapping[str, float]]) -> dict[str, float]:
-    """Mean of each metric; a record that lacks it has 0."""
-    names = {name for each in records for name in each}
-    return {name: sum(each.get(name, 0.0) for each in records) / len(records) for name in sorted(names)}
+        return average_metrics(found)

@@ -10,8 +10,8 @@ from tokenmill.alignment.configs import SamplingOptions
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig, max_added_tokens
-from tokenmill.alignment.reinforcement.episode_pool import Sampler, Turn
 from tokenmill.alignment.reinforcement.episodes import Episodes, check_failures, list_episodes
+from tokenmill.alignment.reinforcement.multi_turn.episode_pool import Sampler, Turn
 from tokenmill.alignment.weights import merged_weights
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig

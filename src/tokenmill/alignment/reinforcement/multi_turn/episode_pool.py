@@ -1,6 +1,6 @@
 """Episodes that run at once, each in a thread, and whose turns one sampling loop answers.
 
-    episode ──Policy.submit──▶ events ──take──▶ sampling loop ──deliver──▶ the episode's future
+    episode ──PolicyHandle.submit──▶ events ──take──▶ sampling loop ──deliver──▶ the episode's future
 
 In lockstep only one episode runs at a time, in a fixed order, and only while nothing is being sampled. Then
 the batches, and so the rounding, are the same in every run.
@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from typing import NamedTuple, Protocol, Self
 
 from tokenmill.alignment.examples import Answer
-from tokenmill.alignment.reinforcement.trajectories import Trajectory
+from tokenmill.alignment.reinforcement.multi_turn.trajectories import Trajectory
 
 __all__: list[str] = []
 
@@ -43,7 +43,7 @@ class AbortedError(Exception):
     """The sampling has ended before the episode did."""
 
 
-class Policy:
+class PolicyHandle:
     """The handle by which episodes sample, from any thread.
 
     Attributes:
@@ -79,7 +79,7 @@ class Policy:
             self._waiting.popitem()[1].set_exception(AbortedError())
 
 
-Play = Callable[[Policy], Trajectory]
+Play = Callable[[PolicyHandle], Trajectory]
 """An episode. It records the failures of custom code; what it raises ends the job."""
 
 
@@ -100,7 +100,7 @@ class EpisodePool:
         self._max_running = max_running
         self._is_lockstep = is_lockstep
         self._events: queue.SimpleQueue[Turn | tuple[int, Trajectory] | BaseException] = queue.SimpleQueue()
-        self._policy = Policy(self._events.put)
+        self._policy = PolicyHandle(self._events.put)
         self._threads: list[threading.Thread] = []
         self._asked: deque[str] = deque()
         self._answers: dict[str, Answer] = {}

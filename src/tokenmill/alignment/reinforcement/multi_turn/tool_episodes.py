@@ -14,10 +14,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill.alignment.examples import Answer
-from tokenmill.alignment.reinforcement.calls import Caller, CallTimeoutError
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
-from tokenmill.alignment.reinforcement.episode_pool import AbortedError, Policy, Turn
-from tokenmill.alignment.reinforcement.trajectories import (
+from tokenmill.alignment.reinforcement.multi_turn.calls import Caller, CallTimeoutError
+from tokenmill.alignment.reinforcement.multi_turn.episode_pool import AbortedError, PolicyHandle, Turn
+from tokenmill.alignment.reinforcement.multi_turn.trajectories import (
     TOOL_TIMEOUT,
     Episode,
     Row,
@@ -47,7 +47,7 @@ class _FailedError(Exception):
 
 @dataclass(frozen=True)
 class ToolSetup:
-    """What all episodes of a batch share."""
+    """The values that all episodes of a batch share."""
 
     config: EnvironmentConfig
     tokenizer: Tokenizer
@@ -79,7 +79,7 @@ class ToolEpisode:
         self._episode = Episode(prompt=read_prompt(row))
         self._num_turns = 0
 
-    def play(self, policy: Policy) -> Trajectory:
+    def play(self, policy: PolicyHandle) -> Trajectory:
         """Run the episode.
 
         Raises:
@@ -102,13 +102,16 @@ class ToolEpisode:
         try:
             yield
         finally:
-            try:
-                if hasattr(self._environment, "close"):
-                    with self._setup.slots:
-                        self._caller.call(self._environment.close)
-            except Exception as error:  # the episode itself is sound
-                self._episode.problems.append("close_error")
-                _log.warning("%s.close has failed: %r", self._config.factory, error)
+            if hasattr(self._environment, "close"):
+                self._close()
+
+    def _close(self) -> None:
+        try:
+            with self._setup.slots:
+                self._caller.call(self._environment.close)
+        except Exception as error:  # the episode itself is sound
+            self._episode.problems.append("close_error")
+            _log.warning("%s.close has failed: %r", self._config.factory, error)
 
     def _seed_random(self, seed: str) -> None:
         if self._config.is_lockstep:

@@ -12,8 +12,8 @@ from fastapi import FastAPI, Request
 from fastapi.responses import Response
 from starlette.exceptions import HTTPException
 
-from tokenmill.alignment.reinforcement.agent_episodes import MODEL_NAME, AgentEpisode, OpenCall
-from tokenmill.alignment.reinforcement.episode_pool import AbortedError
+from tokenmill.alignment.reinforcement.multi_turn.agent_episodes import MODEL_NAME, AgentEpisode, OpenCall
+from tokenmill.alignment.reinforcement.multi_turn.episode_pool import AbortedError
 from tokenmill.errors import TokenmillError
 from tokenmill.inference.api.bodies import ChatRequest
 from tokenmill.inference.api.reading import read_body

@@ -1,4 +1,4 @@
-"""What an episode leaves behind: its token sequences for the trainer, and its record for rewards.
+"""The result of an episode: its token sequences for the trainer, and its record for rewards.
 
     ids    prompt │ turn │ result │ turn │ result │ turn
     mask          │ 1 1  │ 0 0 0  │ 1 1  │ 0 0 0  │ 1 1
@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from tokenmill.alignment.examples import Answer, Example, JoinedAnswer
-from tokenmill.alignment.reinforcement.calls import CallTimeoutError
+from tokenmill.alignment.reinforcement.multi_turn.calls import CallTimeoutError
 from tokenmill.custom import find_user_line
 from tokenmill.errors import TrainingError
 
@@ -52,7 +52,7 @@ class Episode:
     attributes: dict[str, Any] = field(default_factory=dict)
     """Public attributes of the environment at the end, as far as JSON can hold them."""
     failure: dict[str, str] = field(default_factory=dict)
-    """Why it is left out, as the arguments of an error; empty if it is not."""
+    """The cause of its failure, as the arguments of an error; empty if it has not failed."""
 
     @property
     def has_failed(self) -> bool:

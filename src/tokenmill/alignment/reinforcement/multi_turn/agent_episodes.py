@@ -17,10 +17,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from tokenmill.alignment.examples import Answer
-from tokenmill.alignment.reinforcement.calls import Caller
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
-from tokenmill.alignment.reinforcement.episode_pool import AbortedError, Policy, Turn
-from tokenmill.alignment.reinforcement.trajectories import (
+from tokenmill.alignment.reinforcement.multi_turn.calls import Caller
+from tokenmill.alignment.reinforcement.multi_turn.episode_pool import AbortedError, PolicyHandle, Turn
+from tokenmill.alignment.reinforcement.multi_turn.trajectories import (
     Episode,
     Row,
     TokenSequence,
@@ -51,7 +51,7 @@ _warned: set[str] = set()
 
 
 @dataclass(frozen=True, kw_only=True)
-class Endpoint:
+class AgentEndpoint:
     """The policy as a server of OpenAI's chat completions, for the time of one episode."""
 
     base_url: str
@@ -62,7 +62,7 @@ class Endpoint:
 
 @dataclass(frozen=True)
 class AgentSetup:
-    """What all episodes of a batch share."""
+    """The values that all episodes of a batch share."""
 
     config: EnvironmentConfig
     tokenizer: Tokenizer
@@ -122,11 +122,11 @@ class AgentEpisode:
         self._num_requests = self._num_open = 0
         self._is_over = False
 
-    def play(self, policy: Policy) -> Trajectory:
+    def play(self, policy: PolicyHandle) -> Trajectory:
         """Run the agent; raises TrainingError if its reward is no number."""
         setup, config = self._setup, self._setup.config
         self.policy = policy
-        endpoint = Endpoint(base_url=setup.base_url, api_key=secrets.token_urlsafe(24))
+        endpoint = AgentEndpoint(base_url=setup.base_url, api_key=secrets.token_urlsafe(24))
         row = json.loads(json.dumps(self._row))  # other episodes have the same row
         function = config.agent_function
         reward = failure = None

@@ -1,0 +1,148 @@
+"""Sampled answers in the forms in which rewards read them."""
+
+import json
+import re
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.reinforcement.episodes import Episode, episodes_of, row_of
+from tokenmill.tokens.chat.formats import reasoning_marks
+from tokenmill.tokens.chat.messages import Chat, Message
+from tokenmill.tokens.chat.parsing import final_answer, parse_reply
+from tokenmill.tokens.prompts import conversation_ids, prompt_ids
+from tokenmill.tokens.special import CONFIG_NAME
+from tokenmill.tokens.tokenizer import Tokenizer
+
+__all__: list[str] = []
+
+_RESERVED = re.compile("[\ufdd0-\ufdef]")
+"""Unicode noncharacters, which a policy may sample and no message may hold."""
+Scores = Sequence[float | None]
+"""For each answer a number; NaN if it is unknown; None if this reward does not apply to its prompt."""
+
+
+class RewardSample(NamedTuple):
+    """An answer as rewards read it."""
+
+    columns: Mapping[str, Any]
+    """The row of its prompt."""
+    ids: Sequence[int]
+    text: str
+    is_finished: bool
+    content: str | None = None
+    """Text of the last turn without reasoning and calls; None: ``text`` is not parsed yet."""
+    episode: Episode | None = None
+    """Its turns in an environment."""
+    problems: Sequence[str] = ()
+    """Words to count, such as ``unfinished_reasoning``."""
+    message: Mapping[str, Any] | None = None
+    """The parsed answer, where reward functions get that in place of ``text``."""
+
+    @property
+    def final(self) -> str:
+        """The answer that follows the reasoning."""
+        return final_answer(self.text if self.content is None else self.content)
+
+    @property
+    def question(self) -> str:
+        """The prompt as plain text."""
+        prompt = self.columns["prompt"]
+        if isinstance(prompt, str):
+            return prompt
+        return "\n\n".join(f"{each['role']}: {each.get('content') or ''}" for each in prompt)
+
+
+def samples_of(examples: Sequence[Example], tokenizer: Tokenizer) -> list[RewardSample]:
+    """All answers of some examples."""
+    found = []
+    for example in examples:
+        row = row_of(example)
+        for answer, episode in zip(example.answers, episodes_of(example), strict=True):
+            ids, text = answer.ids, tokenizer.decode(answer.ids, skip_special=True)
+            if episode is None:
+                reply = parse_reply(tokenizer, ids, prompt=example.prompt)
+                is_finished, content = ids[-1] in tokenizer.special.stop_ids, reply.message.content
+                own_text, message = _keep_reasoning_apart(tokenizer, example.prompt, ids, reply.message)
+                found.append(
+                    RewardSample(row, ids, own_text, is_finished, content, None, reply.problems, message)
+                )
+            else:
+                own, content = {**row, "prompt": episode.prompt}, episode.content
+                found.append(
+                    RewardSample(own, ids, text, episode.is_finished, content, episode, episode.problems)
+                )
+    return found
+
+
+def _keep_reasoning_apart(
+    tokenizer: Tokenizer, prompt: Sequence[int], ids: Sequence[int], message: Message
+) -> tuple[str, dict[str, Any] | None]:
+    """Return the text of an answer, and its message if the model describes one, as in TRL, or needs one.
+
+    It needs one if special tokens mark its reasoning. The text keeps these, or reasoning and answer would run
+    together.
+    """
+    special = tokenizer.special
+    marks = reasoning_marks(special.chat_template)
+    marked, plain = (tokenizer.decode([*prompt[-4:], *ids], skip_special=each) for each in (False, True))
+    has_lost_marks = any(
+        marked.count(each.strip()) > plain.count(each.strip()) for each in (marks.opening, marks.closing)
+    )
+    if has_lost_marks:
+        text = tokenizer.decode([token for token in ids if token not in special.stop_ids])
+    else:
+        text = tokenizer.decode(ids, skip_special=True)
+    if not has_lost_marks and not special.response_template:
+        return text, None
+    parsed = message.as_dict()
+    if message.reasoning and "thinking" in json.loads(special.response_template or "{}").get("fields", ()):
+        parsed["thinking"] = parsed.pop("reasoning_content")
+    return text, parsed
+
+
+def _read_rows(
+    read: Callable[[RewardSample], Any], samples: Sequence[RewardSample], counts: Counter[str] | None
+) -> list[Any]:
+    """Return what a reward reads for each answer; None, with a count and a warning, if its row is unfit.
+
+    The first rows were tried before the job began. An error for a later one would recur on every resume.
+    """
+    found, problem = [], ""
+    for sample in samples:
+        try:
+            found.append(read(sample))
+        except ValueError as error:
+            found.append(None)
+            problem = f"the prompt {sample.question!r:.80} is left out, since its row has {error}"
+            if counts is not None:
+                counts["unreadable_row"] += 1
+    if problem:
+        _log.warning("%s", problem)
+    return found
+
+
+def list_environment_terms(samples: Sequence[RewardSample]) -> dict[str, Scores]:
+    """Return the scores of each term that an environment has named, by its metric."""
+    terms = [each.episode.terms if each.episode else {} for each in samples]
+    names = sorted({name for own in terms for name in own})
+    return {f"reward/environment/{name}": [own.get(name) for own in terms] for name in names}
+
+
+def encode_as_published(reader: Tokenizer, sample: RewardSample, *, is_text: bool) -> Example:
+    """An answer as a ``…ForSequenceClassification`` reads it, scored at the last token that is no padding.
+
+    With ``is_text`` the policy has continued the prompt, without a chat template.
+    """
+    prompt, answer = sample.columns["prompt"], _RESERVED.sub("", sample.final)
+    if is_text or not reader.special.chat_template:
+        ids = list(prompt_ids(reader, sample.question + ("" if is_text else "\n\n") + answer))
+    else:
+        before = Chat.read([Message("user", prompt)] if isinstance(prompt, str) else prompt, unused=set())
+        ids = list(conversation_ids(reader, before.then(Message("assistant", answer))))
+    padding = json.loads(reader.companions()[CONFIG_NAME]).get("pad_token")
+    padding = padding.get("content") if isinstance(padding, Mapping) else padding
+    while len(ids) > 1 and reader.token(ids[-1]) == padding:
+        ids.pop()
+    return Example(ids, [Answer([reader.end_id])])
