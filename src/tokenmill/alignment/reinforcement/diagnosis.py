@@ -13,7 +13,9 @@ from torch import Tensor
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.reinforcement.episodes import episodes_of, list_episodes
 from tokenmill.alignment.reinforcement.reward_samples import RewardSample, Scores, samples_of
-from tokenmill.errors import TrainingError
+from tokenmill.errors import StorageError, TrainingError
+from tokenmill.executors.gangs.episode_files import write_episodes
+from tokenmill.executors.job import Task
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
@@ -47,6 +49,21 @@ def average_terms(records: Sequence[Mapping[str, float]]) -> dict[str, float]:
     """Return the mean of each term over the records that have it."""
     names = dict.fromkeys(name for each in records for name in each)
     return {name: statistics.fmean(each[name] for each in records if name in each) for name in names}
+
+
+def diagnose(batches: Sequence[ScoredBatch], means: Sequence[Mapping[str, float]]) -> dict[str, Any]:
+    """Return the metrics of all that a step has sampled, given the terms' means of each batch."""
+    return average_terms(means) | describe_rewards(batches) | describe_errors(batches)
+
+
+def record_episodes(task: Task, step: int, batches: Sequence[ScoredBatch], tokenizer: Tokenizer) -> None:
+    """Write the best and the worst episode of a step, on the first rank."""
+    if task.rank:
+        return
+    try:
+        write_episodes(task.job_url, step, choose_episodes(batches, tokenizer))
+    except (StorageError, OSError) as error:
+        task.log.warning("the episodes of step %d are not recorded: %s", step, error)
 
 
 def describe_rewards(batches: Sequence[ScoredBatch]) -> dict[str, float]:

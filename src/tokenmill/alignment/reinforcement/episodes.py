@@ -121,7 +121,11 @@ class Episodes:
             self._sample(pool, sampler, total)
         found = [pool.results[number] for number in range(len(plays))]
         if failures := [each.episode.failure for each in found if each.episode.failure]:
-            _log.warning("%d episodes are left out; %s", len(failures), TrainingError(**failures[0]))
+            first = failures[0]
+            cause = TrainingError(
+                first["what"], where=first.get("where", ""), got=first["got"], fix=first["fix"]
+            )
+            _log.warning("%d episodes are left out; %s", len(failures), cause)
         groups = [found[start : start + num_samples] for start in range(0, len(found), num_samples)]
         examples: list[Example] = self._shared([join_group(each, self._tokenizer.end_id) for each in groups])
         return examples

@@ -11,7 +11,7 @@ outputs  checkpoint, adapter, metrics
 import math
 import statistics
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -27,11 +27,9 @@ from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.reinforcement.diagnosis import (
     ScoredBatch,
     average_metrics,
-    average_terms,
     check_tools,
-    choose_episodes,
-    describe_errors,
-    describe_rewards,
+    diagnose,
+    record_episodes,
 )
 from tokenmill.alignment.reinforcement.experience import (
     Experience,
@@ -52,8 +50,7 @@ from tokenmill.alignment.verdict.probes import shorten_question
 from tokenmill.alignment.verdict.scores import Scores, finite_values, number_questions
 from tokenmill.alignment.verdict.wording import Probes
 from tokenmill.alignment.weights import Role
-from tokenmill.errors import DivergenceError, StorageError, TrainingError
-from tokenmill.executors.gangs.episode_files import write_episodes
+from tokenmill.errors import DivergenceError, TrainingError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import ports, role
@@ -280,7 +277,9 @@ class OnPolicy:
             useful = (rewards_pk != rewards_pk[:, :1]).any(dim=1).nonzero()[:, 0].tolist()
             if len(useful) >= wanted:
                 break
-        metrics = {**self._diagnose(scored, means, step), **counts, "staleness": staleness}
+        if self._is_recorded(step):
+            record_episodes(self._session.task, step, scored, self._session.tokenizer)
+        metrics = {**diagnose(scored, means), **counts, "staleness": staleness}
         if not self._distills:
             metrics["flat"] = int(self._check_rewards(examples, rewards_pk, counts, step))
         if any(means):
@@ -401,18 +400,6 @@ class OnPolicy:
 
     def _is_recorded(self, step: int) -> bool:
         return step in (1, self.num_steps) or step % self._config.samples_every_steps == 0
-
-    def _diagnose(
-        self, batches: Sequence[ScoredBatch], means: Sequence[Mapping[str, float]], step: int
-    ) -> dict[str, Any]:
-        """Return the metrics of all that a step has sampled, and record its best and worst episode."""
-        task = self._session.task
-        if task.rank == 0 and self._is_recorded(step):
-            try:
-                write_episodes(task.job_url, step, choose_episodes(batches, self._session.tokenizer))
-            except (StorageError, OSError) as error:
-                task.log.warning("the episodes of step %d are not recorded: %s", step, error)
-        return average_terms(means) | describe_rewards(batches) | describe_errors(batches)
 
     def _describe(
         self, samples: Sequence[RewardSample], batch: Sequence[Experience], step: int

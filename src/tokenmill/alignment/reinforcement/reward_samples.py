@@ -2,8 +2,7 @@
 
 import json
 import re
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from tokenmill.alignment.examples import Answer, Example
@@ -100,27 +99,6 @@ def _keep_reasoning_apart(
     if message.reasoning and "thinking" in json.loads(special.response_template or "{}").get("fields", ()):
         parsed["thinking"] = parsed.pop("reasoning_content")
     return text, parsed
-
-
-def _read_rows(
-    read: Callable[[RewardSample], Any], samples: Sequence[RewardSample], counts: Counter[str] | None
-) -> list[Any]:
-    """Return what a reward reads for each answer; None, with a count and a warning, if its row is unfit.
-
-    The first rows were tried before the job began. An error for a later one would recur on every resume.
-    """
-    found, problem = [], ""
-    for sample in samples:
-        try:
-            found.append(read(sample))
-        except ValueError as error:
-            found.append(None)
-            problem = f"the prompt {sample.question!r:.80} is left out, since its row has {error}"
-            if counts is not None:
-                counts["unreadable_row"] += 1
-    if problem:
-        _log.warning("%s", problem)
-    return found
 
 
 def list_environment_terms(samples: Sequence[RewardSample]) -> dict[str, Scores]:

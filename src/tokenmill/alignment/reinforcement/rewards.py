@@ -8,7 +8,7 @@ import math
 import re
 import statistics
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any, Literal
@@ -74,6 +74,27 @@ TOKENIZER_INPUT = "reward_tokenizer"
 _NUM_EMPTY_PROGRAMS = 3
 """Rows whose tests are tried with an empty program."""
 _log = logging.getLogger(__name__)
+
+
+def _read_rows(
+    read: Callable[[RewardSample], Any], samples: Sequence[RewardSample], counts: Counter[str] | None
+) -> list[Any]:
+    """Return what a reward reads for each answer; None, with a count and a warning, if its row is unfit.
+
+    The first rows were tried before the job began. An error for a later one would recur on every resume.
+    """
+    found, problem = [], ""
+    for sample in samples:
+        try:
+            found.append(read(sample))
+        except ValueError as error:
+            found.append(None)
+            problem = f"the prompt {sample.question!r:.80} is left out, since its row has {error}"
+            if counts is not None:
+                counts["unreadable_row"] += 1
+    if problem:
+        _log.warning("%s", problem)
+    return found
 
 
 @dataclass(frozen=True, kw_only=True)
