@@ -128,9 +128,8 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """The example files of the manual in the current folder, which Python imports from."""
-    for name, text in re.findall(
-        r"`([\w/]+\.(?:py|yaml))`:\n\n```\w+\n(.*?)```", PAGES["docs/extending.md"], re.DOTALL
-    ):
+    pages = PAGES["docs/extending.md"] + PAGES["docs/agents.md"]
+    for name, text in re.findall(r"`([\w/]+\.(?:py|yaml))`:\n\n```\w+\n(.*?)```", pages, re.DOTALL):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
     (tmp_path / "tests").mkdir()
