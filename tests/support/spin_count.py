@@ -12,6 +12,7 @@ from tokenmill.executors.job import Task
 @dataclass(frozen=True, kw_only=True)
 class Config:
     path: str
+    num_threads: int = 1
 
 
 def run(config: Config, task: Task) -> None:

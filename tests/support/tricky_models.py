@@ -64,6 +64,8 @@ class Plain(nn.Module):
             self.mask = torch.ones(3)
         if fault == "sparse attribute":
             self.projection = torch.randn(3).to_sparse()
+        if fault == "sparse constant":
+            self.mask = torch.sparse_coo_tensor([[0], [1]], [1.0], (10**6, 10**6), check_invariants=True)
         if fault == "random attribute":
             self.projection = torch.randn(3)
         if fault == "scaled parameter":

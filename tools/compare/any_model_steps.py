@@ -133,7 +133,7 @@ class Steps:
             self._model.save_pretrained(self._published)
         except Exception as error:  # the plan must then refuse the type's default config
             self._failure = " ".join(f"{type(error).__name__}: {error}".split())[:200]
-            self._published.mkdir(exist_ok=True)
+            self._published.mkdir(parents=True, exist_ok=True)
             (self._published / "config.json").write_text(json.dumps({"model_type": name}))
             import_module("safetensors.torch").save_file({}, self._published / "model.safetensors")
         shutil.copytree(material.folder / "tokenizer", self._published, dirs_exist_ok=True)
@@ -304,7 +304,8 @@ class Steps:
     def round(self) -> str:
         """Two steps in bfloat16 have nearly the losses and updates of a plain loop, and the model decodes."""
         if norm_eps := _BFLOAT16_NORM_EPS.get(self._name):
-            return Steps(self._name, self._material, self._folder / "damped", norm_eps)._round()
+            damped = Steps(self._name, self._material, self._folder / "damped", norm_eps)
+            return f"{damped._round()}, with rms_norm_eps {norm_eps}"
         return self._round()
 
     def _round(self) -> str:

@@ -5,11 +5,10 @@ from collections.abc import Iterator, Sequence
 
 from tokenmill import storage
 from tokenmill.executors.inputs.listing import list_input
+from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.run_state import folders_of
 
 __all__: list[str] = []
-
-_PREPARE = "tokenmill.alignment.prepare.run"
 
 
 def describe_trained_tasks(run: str, tasks: Sequence[str], sheet: str) -> list[str]:
@@ -32,7 +31,11 @@ def describe_trained_tasks(run: str, tasks: Sequence[str], sheet: str) -> list[s
 def _list_trained_files(run: str) -> Iterator[tuple[str, str]]:
     """Yield the real path of each local file from which a run has made examples, and the sheet if named."""
     for folder in folders_of(storage.absolute(run)).values():
-        if folder.manifest() is None or folder.job.entry != _PREPARE or "rows" not in folder.sources:
+        if folder.manifest() is None or "rows" not in folder.sources:
+            continue
+        # A custom entry is not imported for its role, since reading a run needs no trust.
+        entry = folder.job.entry
+        if not entry.startswith("tokenmill.") or role_of_entry(entry).name != "examples":
             continue
         sheet = folder.job.config.get("reader", {}).get("sheet", "")
         for path in filter(storage.is_local, folder.sources["rows"].paths):

@@ -4,13 +4,15 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from tokenmill.evaluation.analysis import leaderboard
 from tokenmill.evaluation.analysis.scorecard import find_row, percent, primary_score
 from tokenmill.evaluation.metrics import Estimate
 from tokenmill.evaluation.results import show
+from tokenmill.executors.ports import entry_name
 
 __all__: list[str] = []
 
-LEADERBOARD = "tokenmill.evaluation.analysis.leaderboard.run"
+LEADERBOARD = entry_name(leaderboard.run)
 _SHARE = re.compile(r"(acc|accuracy|exact_match|word_f1|pass_at|majority_at)([_,].*)?|pass@.*|\d+")
 """Further metrics that are shares; a number is a context length."""
 

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from tokenmill.executors.gangs.curve_files import list_curve_files
+from tokenmill.executors.gangs.episode_files import list_episode_steps
 from tokenmill.executors.gangs.logged_steps import list_step_files
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
@@ -30,8 +31,13 @@ class ShownTraining:
 
     @property
     def has_episodes(self) -> bool:
-        """True if it is a reinforcement learning, which records episodes of some steps."""
-        return not self.has_samples and self._entry.endswith(".on_policy.run")
+        """True if it is a reinforcement learning, and has recorded the episodes of a step."""
+        now = self.run.now
+        key = (now.stage(self.job), now.jobs[self.job].status.message)
+        url = now.folder(self.job).url
+        return not self.has_samples and self.run.remember(
+            ("has episodes", self.job), key, lambda: bool(list_episode_steps(url))
+        )
 
     @property
     def _entry(self) -> str:

@@ -228,8 +228,9 @@ def test_frozen_copies_and_buffers_start_as_their_originals():
     assert torch.equal(tensors["other.teacher.weight"], tensors["other.student.weight"])
 
 
-def test_a_tensor_that_would_stay_on_the_cpu_is_named():
-    [warning] = try_whole_model(sizes_of("tricky_models.Plain", fault="plain tensor"), 12)
+@pytest.mark.parametrize("fault", ["plain tensor", "sparse constant"])
+def test_a_tensor_that_would_stay_on_the_cpu_is_named(fault):
+    [warning] = try_whole_model(sizes_of("tricky_models.Plain", fault=fault), 12)
     assert "register_buffer('mask', …, persistent=False)" in warning
 
 

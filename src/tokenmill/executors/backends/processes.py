@@ -184,7 +184,8 @@ def _limit_spinning(job: Job) -> None:
 
     A thread that spins takes the core from the one that it waits for, once any other program is busy.
     """
-    if job.resources.threads and not variable("OMP_WAIT_POLICY"):
+    has_threads = job.resources.threads or job.config.get("num_threads", 1) != 1
+    if has_threads and not variable("OMP_WAIT_POLICY"):
         set_defaults({"GOMP_SPINCOUNT": str(_SPIN_COUNT)})
 
 

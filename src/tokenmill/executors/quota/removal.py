@@ -27,6 +27,7 @@ from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.quota.layout import JOB_FOLDER
 from tokenmill.object_store import lookup
 from tokenmill.object_store.beneath import LinkError, open_beneath
+from tokenmill.object_store.names import JOB_YAML, MANIFEST_JSON
 
 __all__: list[str] = []
 
@@ -54,9 +55,9 @@ ANY_JOB_FILE = "|".join(
     [
         JOB_FILE,
         r"(attempts|curves|done|exchange|flight_recorder|folded|heartbeats|leases|logs|progress)/.+",
-        r"(quarantine|released|status|submissions|verdicts|withdrawn)/.+",
-        r"(cancelled|forgiven|last_failure|last_modules|manifest|modules|now|pause|stall|starts)\.json",
-        r"job\.yaml|plan\.jsonl",
+        r"(episodes|quarantine|released|status|submissions|verdicts|withdrawn)/.+",
+        r"(cancelled|forgiven|last_failure|last_modules|modules|now|pause|stall|starts)\.json",
+        rf"{re.escape(JOB_YAML)}|{re.escape(MANIFEST_JSON)}|plan\.jsonl",
     ]
 )
 """The same with the records, which are removed only with their whole job; see ``ledger``."""

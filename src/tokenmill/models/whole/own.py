@@ -118,13 +118,20 @@ def check_constants(kind: OwnModule, config: TransformerConfig) -> None:
                 got=name,
                 fix="make nn.Parameter the outermost call, as in nn.Parameter(0.5 * torch.ones(size))",
             )
-        if name not in first or not value.nan_to_num().equal(first[name].nan_to_num()):
+        if name not in first or not _are_equal(value, first[name]):
             raise ConfigError(
                 f"{kind.title} has a random buffer or attribute that checkpoints do not hold",
                 where=kind.source,
                 got=f"{name} ({value.dtype})",
                 fix="use register_buffer without persistent=False, with a float32 or int64 tensor",
             )
+
+
+def _are_equal(first: Tensor, second: Tensor) -> bool:
+    if first.layout == torch.strided:
+        return first.nan_to_num().equal(second.nan_to_num())
+    first, second = (each.to_sparse_coo().coalesce() for each in (first, second))
+    return first.indices().equal(second.indices()) and _are_equal(first.values(), second.values())
 
 
 def _list_constants(module: nn.Module) -> dict[str, Tensor]:
@@ -135,7 +142,7 @@ def _list_constants(module: nn.Module) -> dict[str, Tensor]:
             continue
         for name, value in vars(part).items():
             if isinstance(value, Tensor) and not value.is_meta:
-                found[f"{path}.{name}".lstrip(".")] = value.to_dense()  # sparse ones cannot be compared
+                found[f"{path}.{name}".lstrip(".")] = value
     return found
 
 
