@@ -130,7 +130,7 @@ def check_constants(kind: OwnModule, config: TransformerConfig) -> None:
 def _are_equal(first: Tensor, second: Tensor) -> bool:
     if first.layout == torch.strided:
         return first.nan_to_num().equal(second.nan_to_num())
-    first, second = (each.to_sparse_coo().coalesce() for each in (first, second))
+    first, second = (each.to_sparse().coalesce() for each in (first, second))
     return first.indices().equal(second.indices()) and _are_equal(first.values(), second.values())
 
 
