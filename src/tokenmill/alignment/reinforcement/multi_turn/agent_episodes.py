@@ -56,7 +56,7 @@ class AgentEndpoint:
 
     base_url: str
     api_key: str = field(repr=False)
-    """Tells the episode's requests from those of others."""
+    """Identifies the requests of this episode."""
     model: str = MODEL_NAME
 
 

@@ -35,7 +35,7 @@ class Episode:
     prompt: list[dict[str, Any]]
     """Messages before the first turn."""
     messages: list[dict[str, Any]] = field(default_factory=list)
-    """Turns of the policy, and what it was told between them."""
+    """Turns of the policy, and the messages between them."""
     content: str = ""
     """Text of the last turn, without reasoning and calls."""
     is_finished: bool = False
