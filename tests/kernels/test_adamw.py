@@ -67,26 +67,44 @@ def test_the_fused_kernel_follows_the_reference_in_float64(changes, device):
     torch.testing.assert_close(train(update_fused, drawn.to(device)), expected, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.parametrize(("dim", "size"), [(0, 1), (0, 7), (1, 5), (1, 32)])
+def test_a_cpu_gives_the_same_bits_however_a_parameter_is_divided(dim, size):
+    names = ("masters", "means", "squares", "gradients")
+    drawn = torch.rand(4, 301, 131, generator=torch.Generator().manual_seed(0))
+    constants = AdamWConstants(
+        beta1=0.9, beta2=0.95, eps=1e-8, decay=0.01, learning_rate=0.1, scale=0.7, mean_bias=0.3,
+        square_bias=0.2,
+    )  # fmt: skip
+
+    def update(function, state, size):
+        parts = {name: list(each.split(size, dim)) for name, each in zip(names, state, strict=True)}
+        function(Tensors(**parts), constants)
+        return state[:3]
+
+    whole = update(adamw.update_in_whole_vectors, drawn.clone(), 301)
+    assert torch.equal(update(adamw.update_in_whole_vectors, drawn.clone(), size), whole)
+    torch.testing.assert_close(whole, update(update_reference, drawn.double(), 301).float())
+
+
 @pytest.fixture
-def as_on_a_gpu(monkeypatch):
-    monkeypatch.setattr(adamw, "_suits_fused", lambda _: True)
+def unchecked(monkeypatch):
     monkeypatch.setattr(checks, "_verdicts", {})
     return Tensors(**{name: [torch.ones(3)] for name in ("masters", "means", "squares", "gradients")})
 
 
-def test_a_sound_fused_kernel_is_used_unless_it_is_off(as_on_a_gpu):
-    assert adamw.choose_update(as_on_a_gpu) is update_fused
+def test_a_sound_fused_kernel_is_used_unless_it_is_off(unchecked):
+    assert adamw.choose_update(unchecked) is adamw.update_in_whole_vectors
     with turned_off(["adamw"]):
-        assert adamw.choose_update(as_on_a_gpu) is update_together
+        assert adamw.choose_update(unchecked) is update_together
 
 
 @pytest.mark.parametrize("name", ["lr", "beta1", "beta2", "weight_decay", "eps", "grad_scale"])
-def test_a_fused_kernel_with_a_constant_a_thousandth_off_is_not_used(name, as_on_a_gpu, monkeypatch, caplog):
+def test_a_fused_kernel_with_a_constant_a_thousandth_off_is_not_used(name, unchecked, monkeypatch, caplog):
     def wrong(*lists, **options):
         torch._fused_adamw_(*lists, **options | {name: options[name] * 1.001})
 
     wrong._schema = torch.ops.aten._fused_adamw_.default._schema
     monkeypatch.setattr(torch.ops.aten._fused_adamw_, "default", wrong)
-    assert adamw.choose_update(as_on_a_gpu) is update_together
+    assert adamw.choose_update(unchecked) is update_together
     assert "torch's fused AdamW failed its check" in caplog.text
     assert "expected a deviation of at most 1e-05" in caplog.text

@@ -3,8 +3,8 @@
     m = β₁ m + (1-β₁) g      v = β₂ v + (1-β₂) g²
     w = w - λ η w - η (m / (1-β₁ᵗ)) / (√(v / (1-β₂ᵗ)) + ε)
 
-A GPU uses torch's fused kernel, which reads and writes every number once. No comparison of gradients sees an
-optimizer, so the kernel is compared with the reference before its first use.
+Float32 masters take torch's fused kernel, which reads and writes every number once. No comparison of
+gradients sees an optimizer, so the kernel is compared with the reference before its first use.
 """
 
 import functools
@@ -28,6 +28,7 @@ _FUSED_ARGUMENTS = (
 )
 _LATE_STEP = 1e30  # βᵗ is zero by then
 _CACHED = 1 << 16  # numbers of each kind that stay in a CPU's cache
+_CPU_VECTOR = 16  # numbers in a CPU's widest vector, and in the cache line by which threads divide the work
 _GPU_BATCH = 1 << 24  # numbers whose roots are held at once; all of them would be as large as a moment
 
 
@@ -154,17 +155,37 @@ def update_fused(tensors: Tensors, constants: AdamWConstants) -> None:
     )  # fmt: skip
 
 
+def update_in_whole_vectors(tensors: Tensors, constants: AdamWConstants) -> None:
+    """AdamW by ``update_fused`` on a CPU, with the same bits however a parameter is divided between ranks.
+
+    The kernel rounds the numbers behind a tensor's last whole vector in another way. So a tensor that has
+    such a rest, or gaps, is updated in a padded copy.
+    """
+    for state in zip(tensors.masters, tensors.means, tensors.squares, tensors.gradients, strict=True):
+        count = state[0].numel()
+        is_copied = count % _CPU_VECTOR or not all(each.is_contiguous() for each in state)
+        flat = [each.flatten() for each in state]
+        if is_copied:
+            flat = [torch.nn.functional.pad(each, (0, -count % _CPU_VECTOR)) for each in flat]
+        update_fused(
+            Tensors(masters=flat[:1], means=flat[1:2], squares=flat[2:3], gradients=flat[3:]), constants
+        )
+        if is_copied:
+            for original, copy in zip(state[:3], flat[:3], strict=True):
+                original.copy_(copy[:count].view_as(original))
+
+
 def choose_update(tensors: Tensors) -> Update:
     """The fastest of the updates that these tensors allow; all of them agree."""
     every = [*tensors.masters, *tensors.means, *tensors.squares, *tensors.gradients]
     suits = bool(every) and all(map(_suits_fused, every)) and _has_fused()
     if suits and is_on("adamw") and passes(_CHECK, every[0].device):
-        return update_fused
+        return update_in_whole_vectors if every[0].is_cpu else update_fused
     return update_together
 
 
 def _suits_fused(tensor: Tensor) -> bool:
-    return tensor.is_cuda and tensor.dtype == torch.float32 and tensor.is_contiguous()
+    return tensor.dtype == torch.float32 and (tensor.is_cpu or (tensor.is_cuda and tensor.is_contiguous()))
 
 
 def _has_fused() -> bool:

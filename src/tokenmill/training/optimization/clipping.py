@@ -11,8 +11,8 @@ from tokenmill.parallel.collectives import Group, all_reduce, gather_objects
 
 __all__: list[str] = []
 
-_MAX_CPU_VALUES = 1 << 20
-"""Values of which a CPU takes the norm at once: it copies them to float64 first."""
+_MAX_CPU_VALUES = 1 << 17
+"""Values that a CPU copies to float64 at once; the copy stays in its cache."""
 
 
 def all_names(names: Iterable[str], everyone: Group) -> list[str]:
@@ -45,7 +45,7 @@ def gradient_norm(
     place = {name: index for index, name in enumerate(order)}
     total = torch.zeros(len(order), dtype=torch.float64, device=everyone.device)
     if counted:
-        total[[place[name] for name in counted]] = _norms(list(counted.values())).square()
+        total[[place[name] for name in counted]] = _sum_squares(list(counted.values()))
     squares = all_reduce(total, everyone).tolist()
     try:
         return math.sqrt(math.fsum(squares))
@@ -53,13 +53,26 @@ def gradient_norm(
         return math.inf
 
 
+def _sum_squares(tensors: list[Tensor]) -> Tensor:
+    """Return the sum of each tensor's squares, in float64."""
+    if tensors[0].is_cpu:
+        return torch.stack([_sum_squares_on_cpu(tensor) for tensor in tensors])
+    return _norms(tensors).square()
+
+
 def _norms(tensors: list[Tensor]) -> Tensor:
-    for index, tensor in enumerate(tensors):
-        if tensor.is_cpu and tensor.numel() > _MAX_CPU_VALUES:  # the norm of its parts' norms
-            tensors[index] = _norms(list(torch.split(tensor.flatten(), _MAX_CPU_VALUES)))
     if not has_internal("torch._foreach_norm"):
         return torch.stack([torch.linalg.vector_norm(tensor, dtype=torch.float64) for tensor in tensors])
     return torch.stack(torch._foreach_norm(tensors, 2, dtype=torch.float64))
+
+
+def _sum_squares_on_cpu(tensor: Tensor) -> Tensor:
+    """Return the sum of squares by dot products, which use all threads; torch's norm uses one."""
+    total = tensor.new_zeros((), dtype=torch.float64)
+    for part in torch.split(tensor.flatten(), _MAX_CPU_VALUES):
+        wide = part.double()
+        total += wide.dot(wide)
+    return total
 
 
 def clip_scale(norm: float, max_norm: float) -> float:
