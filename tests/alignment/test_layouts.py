@@ -12,6 +12,7 @@ from lib.ranks import pool, succeeded
 
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.microbatches import rows_of
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.checkpoint import open_pieces
@@ -220,16 +221,17 @@ def test_two_axes_at_once(small, tmp_path):
     compare("ppo", small["prompts"], tmp_path, layouts, num_ranks=4)
 
 
+@pytest.mark.parametrize("start", [[], list(range(30, 47))], ids=["different", "one system prompt"])
 @pytest.mark.parametrize("name", MODELS)
-def test_packed_answers_equal_single_ones(name, tmp_path, monkeypatch):
+def test_packed_answers_equal_single_ones(name, start, tmp_path, monkeypatch):
     monkeypatch.setitem(CHUNK_VALUES, "cpu", 1000)
     inputs = write_model(tmp_path, MODELS[name])
     source = open_pieces(inputs["checkpoint"])
     single = Transformer.from_tensors(TransformerConfig(**source.state.model), source.tensors()).double()
     examples = [
-        Example([1, 2, 3, 4], [Answer([5, 6]), Answer([7, 8, 9, 10, 11]), Answer([12])]),
-        Example([13], [Answer([14, 15, 16], [1, 0, 1]), Answer([17, 18])]),
-        Example([19, 20], [Answer([21]), Answer([22, 23])]),
+        Example([*start, 1, 2, 3, 4], [Answer([5, 6]), Answer([7, 8, 9, 10, 11]), Answer([12])]),
+        Example([*start, 13], [Answer([14, 15, 16], [1, 0, 1]), Answer([17, 18])]),
+        Example([*start, 19, 20], [Answer([21]), Answer([22, 23])]),
     ]
     expected = []
     for example, answer in [(each, own) for each in examples for own in each.answers]:
@@ -243,3 +245,12 @@ def test_packed_answers_equal_single_ones(name, tmp_path, monkeypatch):
         model.learn_each(examples, lambda number, each: {"loss": number * each.sin().sum()})
     for key, parameter in single.named_parameters():
         torch.testing.assert_close(model.buckets[0].gradients[key], parameter.grad, rtol=0, atol=1e-11)
+
+
+@pytest.mark.parametrize(
+    ("length", "packing", "copies"), [(16, "shared", 1), (15, "shared", 3), (16, "packed", 3)]
+)
+def test_a_long_common_start_is_computed_once(length, packing, copies):
+    examples = [Example([*range(length), last], [Answer([7, 8])]) for last in (100, 100, 101)]
+    [row] = rows_of(examples, packing, shares_start=True)
+    assert len(row.ids) == copies * length + 3 * 2

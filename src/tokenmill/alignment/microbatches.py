@@ -5,7 +5,8 @@ The answers of an example share their prompt, which is computed once. Only its k
     tokens   p p p │ a a │ b b b │ q q │ c c
     keys     p p p   a a │ p p p   b b b │ q q   c c
 
-An answer begins with the last token of its prompt, so every position has at most one label.
+An answer begins with the last token of its prompt, so every position has at most one label. In the same way,
+the examples of a microbatch can share the tokens with which all of them begin, such as a system prompt.
 
 Shapes: B rows, S positions of a row, N heads, D head_dim.
 """
@@ -30,6 +31,8 @@ __all__ = ["Packing", "packing_of"]
 
 Packing = Literal["shared", "packed", "rows"]
 """Answers share their prompt; each has a copy of it, all in one row; each has a row of its own."""
+_MIN_SHARED_START = 16
+"""Tokens; fewer do not repay the copies of keys."""
 
 
 def packing_of(model: TransformerConfig, parallel: ParallelConfig) -> tuple[Packing, int]:
@@ -119,7 +122,7 @@ class MicrobatchRow:
     sizes: list[tuple[int, int]] = field(default_factory=list)
     """Numbers of tokens and keys of each text."""
 
-    def add(self, ids: Sequence[int], labels: Sequence[int], shared: range = range(0)) -> None:
+    def add(self, ids: Sequence[int], labels: Sequence[int], shared: Sequence[int] = ()) -> None:
         """Add the tokens of a text that follow some ``shared`` tokens of the row."""
         length = len(shared) + len(ids)
         self.keys += [*shared, *range(len(self.ids), len(self.ids) + len(ids))]
@@ -131,12 +134,27 @@ class MicrobatchRow:
         self.sizes.append((len(ids), length))
 
 
-def rows_of(examples: Sequence[Example], packing: Packing) -> list[MicrobatchRow]:
-    """Rows of a microbatch, at least one."""
+def count_shared_start(examples: Sequence[Example]) -> int:
+    """Return the number of tokens with which all prompts begin, or 0 if they are too few to share."""
+    count = 0
+    for tokens in zip(*(example.prompt[:-1] for example in examples), strict=False):
+        if len(set(tokens)) > 1:
+            break
+        count += 1
+    return count if count >= _MIN_SHARED_START else 0
+
+
+def rows_of(
+    examples: Sequence[Example], packing: Packing, *, shares_start: bool = False
+) -> list[MicrobatchRow]:
+    """Rows of a microbatch, at least one; ``shares_start`` computes the prompts' common start once."""
     rows = [MicrobatchRow()]
+    num_common = count_shared_start(examples) if shares_start and packing == "shared" else 0
     for example in examples:
         *context, last = example.prompt
-        shared = range(len(rows[-1].ids), len(rows[-1].ids) + len(context))
+        start = range(num_common if rows[-1].ids else 0)  # the first example computes it for all
+        context = context[len(start) :]
+        shared = [*start, *range(len(rows[-1].ids), len(rows[-1].ids) + len(context))]
         for place, answer in enumerate(example.answers):
             ids, labels = [last, *answer.ids[:-1]], answer.ids
             if answer.mask:
@@ -148,7 +166,7 @@ def rows_of(examples: Sequence[Example], packing: Packing) -> list[MicrobatchRow
             if packing == "shared" and place:
                 rows[-1].add(ids, labels, shared)
             else:
-                rows[-1].add([*context, *ids], [*[IGNORED] * len(context), *labels])
+                rows[-1].add([*context, *ids], [*[IGNORED] * len(context), *labels], start)
     return rows
 
 

@@ -338,7 +338,8 @@ class ExampleModel(ParallelModel):
         lengths = (len(each.prompt) + len(answer.ids) for each in examples for answer in each.answers)
         fix = f"--set jobs.examples.config.max_tokens={self.config.learned_positions}"
         self.config.check_seq_len(max(lengths, default=0), where="an example", fix=fix)
-        tables = [rows_of(part, self._packing) for part in parts]
+        # A GPU's memory is planned without the keys that a shared start repeats.
+        tables = [rows_of(part, self._packing, shares_start=self.device.type == "cpu") for part in parts]
         longest = [max(1, *(len(row.ids) for row in rows)) for rows in tables]
         shapes = [(len(rows), size + -size % self._unit) for rows, size in zip(tables, longest, strict=True)]
         if self._parallel.pp * self._parallel.chunks_per_rank > 1:
