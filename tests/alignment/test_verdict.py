@@ -113,6 +113,8 @@ def test_the_words_follow_the_evidence(after, swapped, words):
         has_training_improved=False,
         first=Probes(swapped=before, general=losses([2] * 8)),
         final=Probes(swapped=losses(swapped), general=losses([3, 4] * 4)),
+        num_train_rows=100,
+        num_heldout_rows=len(after),
     )
     for word, sentence in zip(words, describe_outcome(evidence), strict=True):
         assert word in sentence
@@ -148,7 +150,17 @@ def worsened(best, last, result_step=9):
         has_training_improved=True,
         first=Probes(),
         final=Probes(),
+        num_train_rows=100,
+        num_heldout_rows=8,
     )
+
+
+@pytest.mark.parametrize(("train", "heldout", "helps"), [(95, 5, True), (22, 2, False), (32, 8, False)])
+def test_a_larger_heldout_share_is_advised_only_where_it_helps(train, heldout, helps):
+    evidence = replace(worsened([1, 2], [1, 2]), num_train_rows=train, num_heldout_rows=heldout)
+    advice = describe_details(evidence)[-1]
+    assert "Add rows" in advice
+    assert ("heldout_share=0.2" in advice) == helps
 
 
 @pytest.mark.parametrize(

@@ -129,6 +129,8 @@ class Assessor:
             has_training_improved=self._has_training_improved(records),
             first=self._first,
             final=self._probe(self._measurements.get(result_step)),
+            num_train_rows=len(self._method.subject.train),
+            num_heldout_rows=len(self._method.subject.heldout),
         )
 
     def _probe(self, scores: Scores | None) -> Probes:

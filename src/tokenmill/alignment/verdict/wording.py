@@ -19,7 +19,7 @@ _MIN_RISE_NATS = 0.02
 _COSTLY_RISE = 0.1
 """Share by which the loss of the general texts may rise at a small cost."""
 _NAMES = {"kl": "KL to the teacher"}
-_MORE_ROWS = "Add rows, or hold out more of them: --set jobs.examples.config.heldout_share=0.2"
+_ADVISED_SHARE = 0.2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,6 +52,8 @@ class TuningEvidence:
     first: Probes | None
     """None if the training was resumed from a checkpoint that does not have them."""
     final: Probes
+    num_train_rows: int
+    num_heldout_rows: int
 
     def change(self, metric: str = "") -> Change | None:
         """Return the change on the held-out rows from step 0 to the result."""
@@ -102,12 +104,20 @@ def describe_details(evidence: TuningEvidence) -> list[str]:
         )
     change = evidence.change()
     if change is not None and change.num_questions < _FEW_QUESTIONS:
-        sentences.append(f"So few held-out rows give only a rough picture. {_MORE_ROWS}")
+        sentences.append(f"So few held-out rows give only a rough picture. {_advise_more_rows(evidence)}")
     if evidence.measurements:
         sentences.append(evidence.final.remark)
     else:
-        sentences.append(evidence.final.remark or _MORE_ROWS)
+        sentences.append(evidence.final.remark or _advise_more_rows(evidence))
     return [each for each in sentences if each]
+
+
+def _advise_more_rows(evidence: TuningEvidence) -> str:
+    """Advise a larger held-out share only where it is likely to help; rows are held out by a hash."""
+    expected = _ADVISED_SHARE * (evidence.num_train_rows + evidence.num_heldout_rows)
+    if expected < 1.5 * max(MIN_QUESTIONS, evidence.num_heldout_rows):
+        return "Add rows."
+    return f"Add rows, or hold out more of them: --set jobs.examples.config.heldout_share={_ADVISED_SHARE}"
 
 
 def format_interval(change: Change) -> str:
