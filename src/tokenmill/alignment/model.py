@@ -39,6 +39,7 @@ from tokenmill.checkpoint import Checkpoint
 from tokenmill.errors import ConfigError
 from tokenmill.inference.gpu.first_step import EngineCheck
 from tokenmill.kernels.attention import Spans
+from tokenmill.kernels.checking.fast_paths import is_off
 from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.log_probabilities import log_probabilities
 from tokenmill.models.rope import all_tables
@@ -339,7 +340,8 @@ class ExampleModel(ParallelModel):
         fix = f"--set jobs.examples.config.max_tokens={self.config.learned_positions}"
         self.config.check_seq_len(max(lengths, default=0), where="an example", fix=fix)
         # A GPU's memory is planned without the keys that a shared start repeats.
-        tables = [rows_of(part, self._packing, shares_start=self.device.type == "cpu") for part in parts]
+        shares_start = self.device.type == "cpu" and not is_off("cpu_kernels")
+        tables = [rows_of(part, self._packing, shares_start=shares_start) for part in parts]
         longest = [max(1, *(len(row.ids) for row in rows)) for rows in tables]
         shapes = [(len(rows), size + -size % self._unit) for rows, size in zip(tables, longest, strict=True)]
         if self._parallel.pp * self._parallel.chunks_per_rank > 1:

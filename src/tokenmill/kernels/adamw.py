@@ -9,7 +9,7 @@ gradients sees an optimizer, so the kernel is compared with the reference before
 
 import functools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -158,25 +158,38 @@ def update_fused(tensors: Tensors, constants: AdamWConstants) -> None:
 def update_in_whole_vectors(tensors: Tensors, constants: AdamWConstants) -> None:
     """AdamW by ``update_fused`` on a CPU, with the same bits however a parameter is divided between ranks.
 
-    The kernel rounds the numbers behind a tensor's last whole vector in another way. So a tensor that has
-    such a rest, or gaps, is updated in a padded copy.
+    The kernel rounds the numbers behind a tensor's last whole vector in another way. So those are updated in
+    a padded copy, as is a tensor with gaps.
     """
     for state in zip(tensors.masters, tensors.means, tensors.squares, tensors.gradients, strict=True):
         count = state[0].numel()
-        is_copied = count % _CPU_VECTOR or not all(each.is_contiguous() for each in state)
-        flat = [each.flatten() for each in state]
-        if is_copied:
-            flat = [torch.nn.functional.pad(each, (0, -count % _CPU_VECTOR)) for each in flat]
-        update_fused(
-            Tensors(masters=flat[:1], means=flat[1:2], squares=flat[2:3], gradients=flat[3:]), constants
-        )
-        if is_copied:
-            for original, copy in zip(state[:3], flat[:3], strict=True):
-                original.copy_(copy[:count].view_as(original))
+        if not all(each.is_contiguous() for each in state):
+            _update_padded(state, constants)
+        elif count % _CPU_VECTOR:
+            end = count - count % _CPU_VECTOR
+            _update_one([each.view(-1)[:end] for each in state], constants)
+            _update_padded([each.view(-1)[end:] for each in state], constants)
+        else:
+            _update_one([each.view(-1) for each in state], constants)
+
+
+def _update_padded(state: Sequence[Tensor], constants: AdamWConstants) -> None:
+    count = state[0].numel()
+    copies = [each.new_zeros(count + -count % _CPU_VECTOR) for each in state]
+    for original, copy in zip(state, copies, strict=True):
+        copy[:count].view_as(original).copy_(original)
+    _update_one(copies, constants)
+    for original, copy in zip(state[:-1], copies[:-1], strict=True):
+        original.copy_(copy[:count].view_as(original))
+
+
+def _update_one(state: Sequence[Tensor], constants: AdamWConstants) -> None:
+    master, mean, square, gradient = state
+    update_fused(Tensors(masters=[master], means=[mean], squares=[square], gradients=[gradient]), constants)
 
 
 def choose_update(tensors: Tensors) -> Update:
-    """The fastest of the updates that these tensors allow; all of them agree."""
+    """The fastest of the updates that these tensors allow; all of them agree up to rounding."""
     every = [*tensors.masters, *tensors.means, *tensors.squares, *tensors.gradients]
     suits = bool(every) and all(map(_suits_fused, every)) and _has_fused()
     if suits and is_on("adamw") and passes(_CHECK, every[0].device):

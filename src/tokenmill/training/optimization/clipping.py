@@ -70,7 +70,7 @@ def _sum_squares_on_cpu(tensor: Tensor) -> Tensor:
     """Return the sum of squares by dot products, which use all threads; torch's norm uses one."""
     total = tensor.new_zeros((), dtype=torch.float64)
     for part in torch.split(tensor.flatten(), _MAX_CPU_VALUES):
-        wide = part.double()
+        wide = part.to(torch.float64, copy=True)  # aligned: the bits of BLAS may depend on the address
         total += wide.dot(wide)
     return total
 
