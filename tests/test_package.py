@@ -71,9 +71,17 @@ def test_a_module_with_another_name_than_its_package_has_its_extra(module, extra
     assert f"tokenmill[{extra}]" in str(missing_package(module, "a job"))
 
 
-def test_all_has_every_extra_but_three():
+def test_all_has_every_extra_but_those_that_would_hinder_its_installation():
     extras = PROJECT["optional-dependencies"]
-    assert extras.keys() - Requirement(*extras["all"]).extras == {"all", "classifiers", "mpi", "dev"}
+    assert extras.keys() - Requirement(*extras["all"]).extras == {
+        "all",
+        "classifiers",
+        "mpi",
+        "dev",
+        "verifiers",
+        "openenv",
+        "reasoning-gym",
+    }
 
 
 @pytest.fixture(

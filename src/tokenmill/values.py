@@ -516,7 +516,7 @@ def missing_package(package: str, entry: str) -> MissingExtraError:
         requirements = []
     module = package.partition(".")[0].lower()
     for requirement in requirements:
-        match = re.match(r"([\w.-]+).*extra == ['\"](\w+)['\"]", requirement)
+        match = re.match(r"([\w.-]+).*extra == ['\"]([\w-]+)['\"]", requirement)
         if match and match[1].replace("-", "_").lower() == _PROVIDERS.get(module, module):
             return MissingExtraError.of(package, match[2], entry)
     return MissingExtraError(

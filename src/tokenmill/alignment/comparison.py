@@ -10,6 +10,7 @@ are over prompts, so they do not show how much trainings differ: the win rate of
 import functools
 import gc
 import math
+import statistics
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -111,6 +112,25 @@ def run(config: ComparisonConfig, task: Task) -> None:
         )
     columns = ["model", "reward", "win rate %", "by seed", "KL", "tokens", "seconds", "GB", "prompts"]
     task.report.table("Comparison, with 95 % intervals", columns=columns, rows=[_cells(row) for row in rows])
+    _report_terms(task, rows)
+
+
+def _report_terms(task: Task, rows: Sequence[Mapping[str, Any]]) -> None:
+    """Show each term of the reward and each environment, if there are several."""
+    names = sorted({name for row in rows for name in row["terms"]})
+    if len(names) < 2:
+        return
+    cells = []
+    for name in names:
+        found = [row["terms"].get(name) for row in rows]
+        count = max(each["num_prompts"] for each in found if each)
+        cells.append([name, *(_format_interval(each) if each else "" for each in found), str(count)])
+    columns = ["term", *(row["model"] for row in rows), "prompts"]
+    task.report.table("Terms of the reward, with 95 % intervals", columns=columns, rows=cells)
+
+
+def _format_interval(interval: Mapping[str, float]) -> str:
+    return f"{interval['mean']:.2f} ± {interval['margin']:.2f}"
 
 
 def _identity(prompt: Example, config: ComparisonConfig) -> object:
@@ -156,8 +176,9 @@ class _Scorer:
                     "length": len(each.ids),
                     "reward": reward,
                     "kl": new - old,
+                    "terms": {name: scores[place] for name, scores in self._rewards.terms.items()},
                 }
-                for each, reward, new, old in found
+                for place, (each, reward, new, old) in enumerate(found)
             ]
         )
 
@@ -180,6 +201,24 @@ def summary(seeds: Sequence[Records], start: Records, num_samples: int) -> dict[
         "kl": float(table("kl")[1:].mean()),
         "length": float(table("length")[1:].mean()),
         "num_prompts": len(start_pk),
+        "terms": _summarize_terms(seeds, num_samples),
+    }
+
+
+def _summarize_terms(seeds: Sequence[Records], num_samples: int) -> dict[str, dict[str, float]]:
+    """Return the interval of each term of the reward, over the prompts that have it; it needs two."""
+    scores: dict[str, dict[int, list[float]]] = {}
+    for records in seeds:
+        for place, record in enumerate(records):
+            for name, score in record.get("terms", {}).items():  # earlier releases stored none
+                if score is not None:
+                    scores.setdefault(name, {}).setdefault(place // num_samples, []).append(score)
+    means = {name: [statistics.fmean(each) for each in own.values()] for name, own in scores.items()}
+    return {
+        name.removeprefix("reward/"): _interval(torch.tensor(own, dtype=torch.float64))
+        | {"num_prompts": len(own)}
+        for name, own in means.items()
+        if len(own) > 1
     }
 
 
@@ -217,7 +256,7 @@ def _cells(row: Mapping[str, Any]) -> list[str]:
     )
     return [
         row["model"],
-        f"{row['reward']['mean']:.2f} ± {row['reward']['margin']:.2f}",
+        _format_interval(row["reward"]),
         f"{100 * row['win_rate']['mean']:.0f} ± {100 * row['win_rate']['margin']:.0f}",
         " ".join(f"{100 * rate:.0f}" for rate in row["win_rate_by_seed"]),
         f"{row['kl']:.1f}",

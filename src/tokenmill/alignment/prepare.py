@@ -94,6 +94,8 @@ class PrepareConfig:
     """Also read the files of a test or validation split that are beside those of a training split."""
     max_total_tokens: int = added(0)
     """Tokens of all training examples; each shard stops reading at its part of them. 0: no limit."""
+    heldout_column: str = added("")
+    """Column by whose value rows are held out, for tasks that differ in more than their question."""
     reader: ReaderConfig = field(default_factory=ReaderConfig)
     """Format and encoding of the files."""
 
@@ -199,7 +201,7 @@ def _examples(
             row = renamed(published, config.columns)
             encoder.prompt_settings = {"system_prompt": "", "chat_template_kwargs": {}}
             found = encode(row)
-            digest = hashlib.sha256(first_question(row).encode()).digest()
+            digest = hashlib.sha256(_find_heldout_key(config, row).encode()).digest()
         except RowError as error:
             reason, detail = error.args
             counts[reason] += 1
@@ -219,6 +221,14 @@ def _examples(
             task.report.bars(title, unit="rows", rows=notes.most_common(_MAX_NAMES), by_value=True)
             task.log.warning("%s: %s", title, "; ".join(name for name, _ in notes.most_common(_MAX_NAMES)))
     _report(task, counts, firsts)
+
+
+def _find_heldout_key(config: PrepareConfig, row: Row) -> str:
+    if not config.heldout_column:
+        return first_question(row)
+    if config.heldout_column not in row:
+        raise RowError("no_column", f"no column {config.heldout_column}, which heldout_column names")
+    return str(row[config.heldout_column])
 
 
 def _keep_shared(origin: dict[str, Any], settings: Mapping[str, Any]) -> None:

@@ -14,11 +14,10 @@ import pytest
 import torch
 from agent_programs import UP, ask, post, user
 from alignment_ranks import gradients
-from lib.alignment_jobs import CALL, metrics_of, run_job, task_of, write_model, write_rows
+from lib.alignment_jobs import CALL, metrics_of, run_job, task_of
 from lib.ranks import pool, succeeded
 from lib.vllm_stand_in import COMMAND
 
-import tokenmill
 from tokenmill.alignment.examples import Answer, Example, JoinedAnswer
 from tokenmill.alignment.joined_answers import SplitAnswers, keep_last_sequences
 from tokenmill.alignment.reinforcement import rollouts
@@ -237,32 +236,3 @@ def test_the_stock_client_streams_a_call(play):
 
     example, _ = play(agent, CALL, "7")
     assert (type(example.answers[0]), episodes_of(example)[0].reward) == (Answer, 7.0)
-
-
-def test_the_manual_shows_the_agent_that_is_trained():
-    assert (ROOT / "tests/examples/agents/guessing.py").read_text() in (ROOT / "docs/agents.md").read_text()
-
-
-@pytest.mark.slow
-def test_the_agent_of_the_manual_trains(tmp_path, monkeypatch):
-    pytest.importorskip("openai")
-    folder = ROOT / "tests/examples/agents"
-    monkeypatch.syspath_prepend(folder)
-    monkeypatch.setenv("PYTHONPATH", str(folder), prepend=":")
-    write_model(tmp_path)
-    write_rows(tmp_path / "games.jsonl", [{"prompt": f"Game {n}.", "secret": n % 10} for n in range(40)])
-    config = {"environment": {"agent": "guessing.play"}, "rewards": [], "num_steps": 1, "batch_size": 8}
-    config |= {
-        "num_samples": 4,
-        "max_new_tokens": 8,
-        "heldout_examples": 2,
-        "mask_truncated_completions": False,
-    }
-    files = {"model": "model", "tokenizer": "tokenizer.json", "problems": "games.jsonl"}
-    settings = {f"inputs.{name}": str(tmp_path / path) for name, path in files.items()}
-    settings |= {f"jobs.policy.config.{name}": value for name, value in config.items()}
-    settings |= {"jobs.examples.config.chat_template": "plain", "jobs.examples.config.heldout_share": 0.2}
-    settings["jobs.compare.config.max_prompts"] = 2
-    tokenmill.run("tool-use", tmp_path / "run", settings, executor="local", quiet=True)
-    [path] = (tmp_path / "run/latest/policy/metrics").iterdir()
-    assert json.loads(path.read_text().splitlines()[-1])["log_ratio"] < 1e-4

@@ -15,13 +15,15 @@ import re
 import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
+from tokenmill.alignment.reinforcement.mixture.kinds import Member, check_names
+from tokenmill.alignment.reinforcement.mixture.members import KEY_COLUMN, NAME_COLUMN, CustomTools
+from tokenmill.alignment.reinforcement.multi_turn.agents import check_server, load_agent
 from tokenmill.alignment.reinforcement.multi_turn.calls import Caller, CallTimeoutError
 from tokenmill.custom import import_custom
-from tokenmill.errors import ConfigError
-from tokenmill.native import optional
+from tokenmill.errors import ConfigError, InputError
 from tokenmill.values import added, check_range
 
 __all__ = ["CallTimeoutError", "EnvironmentConfig", "call_within", "max_added_tokens", "schema_of"]
@@ -61,22 +63,24 @@ class EnvironmentConfig:
     """Most episodes that a rank has open at once."""
     max_failed_share: float = added(0.25)
     """Share of a batch's episodes, rounded up, that may raise or hang and be left out; more end the job."""
+    mixture: tuple[Member, ...] = added(())
+    """Several environments in place of ``factory``, ``tools`` and ``agent``; the other options hold for all.
+    The rows come from the job ``tasks`` of the recipe ``environments``, which applies the weights."""
 
     def __post_init__(self) -> None:
         check_range(self, "max_tool_calling_iterations", "max_added_tokens", above=0, finite=True)
         check_range(self, "num_threads", "timeout_seconds", above=0, finite=True)
         check_range(self, "max_requests", "max_concurrent_episodes", above=0, finite=True)
         check_range(self, "max_failed_share", at_least=0, at_most=1)
-        for name in _TOOL_OPTIONS if self.agent else ("max_requests",):
-            if getattr(self, name) != getattr(EnvironmentConfig, name):
-                raise ConfigError(
-                    f"an option that has no effect {'with' if self.agent else 'without'} an agent",
-                    where=f"environment.{name}",
-                    fix="leave it out",
-                )
+        if self.mixture:
+            self._check_mixture()
+            return
         if self.agent:
-            self._check_agent()
-        elif not self.schemas():
+            self._refuse(_TOOL_OPTIONS, "with an agent")
+            load_agent(self.agent, "environment.agent")
+            return
+        self._refuse(["max_requests"], "without an agent")
+        if not self.schemas():
             raise ConfigError(
                 "an environment without tools",
                 where="environment",
@@ -84,19 +88,47 @@ class EnvironmentConfig:
                 "or {agent: MODULE.FUNCTION}",
             )
 
-    def _check_agent(self) -> None:
-        signature = inspect.signature(self.agent_function)
-        try:
-            signature.bind("row", "endpoint")
-        except TypeError as error:
-            raise ConfigError(
-                "an agent does not take a row and an endpoint",
-                where="environment.agent",
-                expected=f"{self.agent}(row, endpoint)",
-                got=f"{self.agent}{signature}",
-            ) from error
-        for package in ("fastapi", "uvicorn"):
-            optional(package, "the training of an agent", "serve")
+    def _refuse(self, names: Sequence[str], condition: str) -> None:
+        for name in names:
+            if getattr(self, name) != getattr(EnvironmentConfig, name):
+                raise ConfigError(
+                    f"an option that has no effect {condition}",
+                    where=f"environment.{name}",
+                    fix="leave it out",
+                )
+
+    def _check_mixture(self) -> None:
+        self._refuse(["factory", "tools", "agent"], "beside a mixture")
+        check_names(self.mixture, "environment.mixture")
+        with_tools = [self.with_tools_of(each) for each in self.mixture if isinstance(each, CustomTools)]
+        if not with_tools:
+            self._refuse(_TOOL_OPTIONS, "without an environment of the kind tools")
+        if len(with_tools) < len(self.mixture):
+            check_server()
+
+    def with_tools_of(self, member: CustomTools) -> "EnvironmentConfig":
+        """Return the config of an environment of the mixture, which has these limits."""
+        default = EnvironmentConfig.max_requests
+        return replace(self, mixture=(), factory=member.factory, tools=member.tools, max_requests=default)
+
+    def find_member(self, row: Mapping[str, Any]) -> Member | None:
+        """Return the environment that a row names, or None without a mixture; raises InputError."""
+        if not self.mixture:
+            return None
+        for member in self.mixture:
+            if KEY_COLUMN in row and member.label == row.get(NAME_COLUMN):
+                return member
+        raise InputError(
+            "a row is no task of the mixture",
+            where="environment.mixture",
+            expected=f"a row of the job tasks, for {' or '.join(each.label for each in self.mixture)}",
+            got=f"{row!r:.200}",
+            fix="use the recipe environments, and --set 'environments=[…]'",
+        )
+
+    def has_tools(self, row: Mapping[str, Any]) -> bool:
+        """Return whether tokenmill calls the tools of a row's episodes, and no agent does."""
+        return isinstance(self.find_member(row), CustomTools) if self.mixture else not self.agent
 
     @property
     def agent_function(self) -> Any:
@@ -106,7 +138,7 @@ class EnvironmentConfig:
     @property
     def is_lockstep(self) -> bool:
         """True if episodes advance in a fixed order."""
-        return not self.agent and self.num_threads == 1
+        return not self.agent and not self.mixture and self.num_threads == 1
 
     def find_tool_name(self, tool: str) -> str:
         """Return the dotted name of a tool."""
@@ -120,6 +152,10 @@ class EnvironmentConfig:
     @property
     def has_reward(self) -> bool:
         """True if the environment gives a reward itself."""
+        if self.mixture:
+            return all(
+                self.with_tools_of(each).has_reward for each in self.mixture if isinstance(each, CustomTools)
+            )
         return bool(self.agent) or hasattr(self.environment_class, "get_reward")
 
     def functions(self, environment: object) -> dict[str, Callable[..., Any]]:

@@ -6,16 +6,13 @@ Of the ranks that share a model the first one runs the episodes, and the others 
 import contextlib
 import logging
 import math
-import random
-import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
-from tokenmill.alignment.reinforcement.multi_turn.agent_episodes import AgentEpisode, AgentSetup
-from tokenmill.alignment.reinforcement.multi_turn.episode_pool import EpisodePool, Play, Sampler, Turn
-from tokenmill.alignment.reinforcement.multi_turn.tool_episodes import ToolEpisode, ToolSetup
+from tokenmill.alignment.reinforcement.multi_turn.episode_pool import EpisodePool, Sampler, Turn
+from tokenmill.alignment.reinforcement.multi_turn.plays import PlayBuilder
 from tokenmill.alignment.reinforcement.multi_turn.trajectories import COLUMN, Episode, Row, join_group
 from tokenmill.errors import TrainingError
 from tokenmill.parallel.collectives import Group, gather_objects
@@ -114,11 +111,15 @@ class Episodes:
         """
         config = self._config
         own = rows if self._ranks.rank == 0 else {}
-        with (
-            self._open_plays(own, num_samples, seed, max_tokens) as plays,
-            EpisodePool(plays, config.max_concurrent_episodes, is_lockstep=config.is_lockstep) as pool,
-        ):
-            self._sample(pool, sampler, total)
+        with contextlib.ExitStack() as stack:
+            builder = PlayBuilder(config, self._tokenizer, self._max_new_tokens, stack)
+            plays = [
+                builder.build(f"{name}/{number}", row, f"{seed}/{name}", max_tokens[name])
+                for name, row in own.items()
+                for number in range(num_samples)
+            ]
+            with EpisodePool(plays, config.max_concurrent_episodes, is_lockstep=config.is_lockstep) as pool:
+                self._sample(pool, sampler, total)
         found = [pool.results[number] for number in range(len(plays))]
         if failures := [each.episode.failure for each in found if each.episode.failure]:
             first = failures[0]
@@ -150,29 +151,6 @@ class Episodes:
 
     def _shared(self, value: Any) -> Any:
         return gather_objects(value, self._ranks)[0]
-
-    @contextlib.contextmanager
-    def _open_plays(
-        self, rows: Mapping[str, Row], num_samples: int, seed: int, max_tokens: Mapping[str, int]
-    ) -> Iterator[list[Play]]:
-        config, tokenizer = self._config, self._tokenizer
-        names = [(name, f"{name}/{number}") for name in rows for number in range(num_samples)]
-        if config.agent and rows:
-            from tokenmill.alignment.reinforcement.multi_turn.agent_server import serve_agents
-
-            running: dict[str, AgentEpisode] = {}
-            with serve_agents(running) as base_url:
-                agents = AgentSetup(config, tokenizer, self._max_new_tokens, base_url, running)
-                yield [AgentEpisode(agents, own, rows[name], max_tokens[name]).play for name, own in names]
-            return
-        slots = threading.Semaphore(config.num_threads)
-        tools = ToolSetup(config, tokenizer, config.schemas(), self._max_new_tokens, slots)
-        before = random.getstate()
-        try:
-            yield [ToolEpisode(tools, own, rows[name], f"{seed}/{name}").play for name, own in names]
-        finally:
-            if config.is_lockstep:
-                random.setstate(before)
 
 
 class _Batches:

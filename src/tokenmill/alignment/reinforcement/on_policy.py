@@ -189,7 +189,9 @@ class OnPolicy:
             values=values,
             metric="kl" if self._distills else "reward",
             weights=[1.0] * len(examples),
-            questions=number_questions(examples),
+            questions=number_questions(prompts, by_row=True)
+            if request.environment
+            else number_questions(examples),
             answers=self._list_answers(examples[: self._config.num_shown_answers]),
         )
         return found
@@ -260,8 +262,9 @@ class OnPolicy:
         scored = []
         for number in range(first, first + (config.max_sampling_rounds if config.dynamic_sampling else 1)):
             sampled, staleness = self._sample(step, number)
-            if config.environment and not config.environment.agent:
-                check_tools(sampled, self.state, step, self.num_steps)
+            if config.environment:
+                with_tools = [each for each in sampled if config.environment.has_tools(each.columns)]
+                check_tools(with_tools, self.state, step, self.num_steps)
             own_pk, terms = self._reward(sampled)
             scored.append(ScoredBatch(sampled, own_pk, self._rewards.terms))
             if self._distills:  # needs no rewards

@@ -135,9 +135,14 @@ def has_question(example: Example) -> bool:
     return len(example.prompt) > 1
 
 
-def number_questions(examples: Sequence[Example]) -> list[int]:
-    """Return for each example the place of the first one with its prompt; a plain text gets its own."""
+def number_questions(examples: Sequence[Example], *, by_row: bool = False) -> list[int]:
+    """Return for each example the place of the first one with its prompt; a plain text gets its own.
+
+    With ``by_row`` all columns must be equal, since an environment may make its task of any of them.
+    """
     firsts: dict[Hashable, int] = {}
+    if by_row:
+        return [firsts.setdefault(example.line(), place) for place, example in enumerate(examples)]
     return [
         firsts.setdefault(tuple(example.prompt) if has_question(example) else place, place)
         for place, example in enumerate(examples)

@@ -1,6 +1,6 @@
 """The running of single episodes.
 
-tool_episodes, or agent_episodes behind agent_server ─▶ episode_pool ─▶ trajectories
+tool_episodes, or agents in agent_episodes behind agent_server ─▶ plays ─▶ episode_pool ─▶ trajectories
 
 calls runs their custom code
 """

@@ -13,11 +13,12 @@ import secrets
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from tokenmill.alignment.examples import Answer
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
+from tokenmill.alignment.reinforcement.multi_turn.agents import MODEL_NAME, Agent, AgentEndpoint
 from tokenmill.alignment.reinforcement.multi_turn.calls import Caller
 from tokenmill.alignment.reinforcement.multi_turn.episode_pool import AbortedError, PolicyHandle, Turn
 from tokenmill.alignment.reinforcement.multi_turn.trajectories import (
@@ -40,7 +41,6 @@ from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
 
-MODEL_NAME = "policy"
 _OVERRIDDEN = (
     *("temperature", "top_p", "top_k", "min_p", "seed", "ignore_eos", "logit_bias"),
     *("presence_penalty", "frequency_penalty", "repetition_penalty"),
@@ -48,16 +48,6 @@ _OVERRIDDEN = (
 """Options with which samples would leave the policy, or the samples of a prompt would be equal."""
 _log = logging.getLogger("tokenmill.alignment")
 _warned: set[str] = set()
-
-
-@dataclass(frozen=True, kw_only=True)
-class AgentEndpoint:
-    """The policy as a server of OpenAI's chat completions, for the time of one episode."""
-
-    base_url: str
-    api_key: str = field(repr=False)
-    """Identifies the requests of this episode."""
-    model: str = MODEL_NAME
 
 
 @dataclass(frozen=True)
@@ -71,6 +61,7 @@ class AgentSetup:
     base_url: str
     running: dict[str, "AgentEpisode"]
     """The episodes that the server answers, by their keys."""
+    agent: Agent
 
 
 class _Exchange(NamedTuple):
@@ -124,33 +115,38 @@ class AgentEpisode:
 
     def play(self, policy: PolicyHandle) -> Trajectory:
         """Run the agent; raises TrainingError if its reward is no number."""
-        setup, config = self._setup, self._setup.config
+        with self._setup.agent.slots:
+            if policy.is_closed:  # while it has waited
+                raise AbortedError
+            return self._play(policy)
+
+    def _play(self, policy: PolicyHandle) -> Trajectory:
+        setup, config, agent = self._setup, self._setup.config, self._setup.agent
         self.policy = policy
         endpoint = AgentEndpoint(base_url=setup.base_url, api_key=secrets.token_urlsafe(24))
         row = json.loads(json.dumps(self._row))  # other episodes have the same row
-        function = config.agent_function
         reward = failure = None
         self._answered = time.monotonic()
         setup.running[endpoint.api_key] = self
         with Caller(config.timeout_seconds) as caller:
             try:
-                reward = caller.call(lambda: function(row, endpoint), self._find_idle_seconds)
+                reward = caller.call(lambda: agent.function(row, endpoint), self._find_idle_seconds)
             except Exception as error:
                 failure = error
         del setup.running[endpoint.api_key]
         with self._lock:  # a reply that is still being sampled has no part in the reward
             self._is_over = True
         if failure is not None:
-            self._episode.fail(failure, config.agent, "", config.timeout_seconds)
+            self._episode.fail(failure, agent.name, "", config.timeout_seconds)
         elif not self._sequences:
             self._episode.problems.append("episode_error")
             self._episode.failure = {
-                "what": f"{config.agent} returned without a reply of the policy",
+                "what": f"{agent.name} returned without a reply of the policy",
                 "got": f"{reward!r:.200}",
                 "fix": "give its client endpoint.base_url and endpoint.api_key, and let it raise its errors",
             }
         else:
-            self._episode.set_reward(reward, config.agent)
+            self._episode.set_reward(reward, agent.name)
         return Trajectory(self._episode, self._sequences)
 
     def _find_idle_seconds(self) -> float:

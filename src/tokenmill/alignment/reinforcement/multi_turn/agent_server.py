@@ -12,7 +12,8 @@ from fastapi import FastAPI, Request
 from fastapi.responses import Response
 from starlette.exceptions import HTTPException
 
-from tokenmill.alignment.reinforcement.multi_turn.agent_episodes import MODEL_NAME, AgentEpisode, OpenCall
+from tokenmill.alignment.reinforcement.multi_turn.agent_episodes import AgentEpisode, OpenCall
+from tokenmill.alignment.reinforcement.multi_turn.agents import KEY_HEADER, MODEL_NAME
 from tokenmill.alignment.reinforcement.multi_turn.episode_pool import AbortedError
 from tokenmill.errors import TokenmillError
 from tokenmill.inference.api.bodies import ChatRequest
@@ -57,7 +58,8 @@ def _make_app(running: Mapping[str, AgentEpisode]) -> FastAPI:
     app = FastAPI(openapi_url=None)
 
     def find_episode(request: Request) -> AgentEpisode:
-        episode = running.get(request.headers.get("authorization", "").removeprefix("Bearer "))
+        bearer = request.headers.get("authorization", "").removeprefix("Bearer ")
+        episode = running.get(request.headers.get(KEY_HEADER, bearer))
         if episode is None:
             raise HTTPException(401, "no running episode has this key; send endpoint.api_key")
         return episode

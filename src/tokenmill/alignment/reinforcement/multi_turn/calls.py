@@ -15,16 +15,19 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import Future, wait
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import AbstractAsyncContextManager
 from types import FrameType
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 __all__: list[str] = []
 
 _POLL_SECONDS = 0.2
 _GRACE_SECONDS = 1.0
 """Time that an interrupted call gets for its ``finally`` blocks."""
+_CLOSE_SECONDS = 120
 _LOOP_LOCK = threading.Lock()
+_Value = TypeVar("_Value")
 _Call = tuple[Callable[[], Any], Future[Any]]
 
 
@@ -53,6 +56,40 @@ def _start_loop() -> asyncio.AbstractEventLoop:
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="episodes-loop", daemon=True).start()
     return loop
+
+
+def _start(coroutine: Coroutine[Any, Any, None]) -> Future[None]:
+    with _LOOP_LOCK:
+        loop = _start_loop()
+    return asyncio.run_coroutine_threadsafe(coroutine, loop)
+
+
+@contextlib.contextmanager
+def holding(manager: AbstractAsyncContextManager[_Value]) -> Iterator[_Value]:
+    """Keep an asynchronous context open on the episodes' event loop.
+
+    One task enters and leaves it, which the cancel scopes of libraries require.
+    """
+    entered: Future[_Value] = Future()
+    released: Future[None] = Future()
+    left: Future[None] = Future()
+
+    async def hold() -> None:
+        async with manager as value:
+            entered.set_result(value)
+            await asyncio.wrap_future(released)
+
+    _start(_complete(hold(), left))
+    try:
+        either: list[Future[Any]] = [entered, left]
+        wait(either, return_when=FIRST_COMPLETED)
+        if not entered.done():
+            left.result()
+        yield entered.result()
+    finally:
+        released.set_result(None)
+        if entered.done():
+            left.result(_CLOSE_SECONDS)
 
 
 class Caller:
@@ -101,9 +138,7 @@ class Caller:
 
     def _await(self, coroutine: Coroutine[Any, Any, Any], spent: Callable[[], float]) -> Any:
         result: Future[Any] = Future()
-        with _LOOP_LOCK:
-            loop = _start_loop()
-        running = asyncio.run_coroutine_threadsafe(_complete(coroutine, result), loop)
+        running = _start(_complete(coroutine, result))
         if self._wait(result, spent):
             return result.result()
         error = _timeout_in(list(_awaiting_frames(coroutine)))

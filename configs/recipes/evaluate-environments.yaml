@@ -1,0 +1,36 @@
+# Evaluation: A model's rewards in environments: agents, verifiers, OpenEnv, reasoning-gym
+#
+# The model plays tasks of the environments, and nothing is trained (docs/environments.md).
+#
+#     tokenmill run evaluate-environments --set inputs.model=MODEL \
+#         --set 'environments=[{kind: reasoning_gym, dataset: chain_sum}]'
+name: evaluate-environments
+
+inputs:
+  model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
+  tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
+  problems: []         # only for the kinds agent and tools: rows with prompt or question
+
+jobs:
+  tasks:
+    entry: tokenmill.alignment.reinforcement.mixture.tasks.run
+    inputs: {problems: problems}
+    config: {environments: []}
+    sharding: {mode: whole}
+    resources: {memory_bytes: 4_000_000_000}
+  examples:
+    entry: tokenmill.alignment.prepare.run
+    inputs: {rows: tasks.rows, tokenizer: tokenizer}
+    # Only held-out tasks are played. A share of 0.05 gives those of the recipe environments.
+    config: {kind: prompts, max_tokens: 1024, heldout_column: task_key, heldout_share: 1.0}
+    sharding: {over: rows}
+  score:
+    entry: tokenmill.alignment.comparison.run
+    inputs: {checkpoint: model, tokenizer: examples.tokenizer, examples: examples.examples}
+    config:
+      models: {}
+      environment: {mixture: "${jobs.tasks.config.environments}"}
+      rewards: []
+      max_new_tokens: 512  # of one reply
+    layout: gang
+    resources: {tasks: 1, memory_bytes: 6_000_000_000}

@@ -1,0 +1,25 @@
+"""The kinds of environment that a mixture can have."""
+
+from collections import Counter
+from collections.abc import Sequence
+
+from tokenmill.alignment.reinforcement.mixture.members import CustomAgent, CustomTools
+from tokenmill.alignment.reinforcement.mixture.openenv_adapter import OpenEnvAdapter
+from tokenmill.alignment.reinforcement.mixture.reasoning_gym_adapter import ReasoningGymAdapter
+from tokenmill.alignment.reinforcement.mixture.verifiers_adapter import VerifiersAdapter
+from tokenmill.errors import ConfigError
+
+__all__: list[str] = []
+
+Member = CustomAgent | CustomTools | VerifiersAdapter | OpenEnvAdapter | ReasoningGymAdapter
+
+
+def check_names(members: Sequence[Member], where: str) -> None:
+    """Raise ConfigError if two environments have one name."""
+    for name, count in Counter(each.label for each in members).items():
+        if count > 1:
+            raise ConfigError(
+                f"{count} environments are called {name}",
+                where=where,
+                fix="give each a name: {name: NAME, …}",
+            )

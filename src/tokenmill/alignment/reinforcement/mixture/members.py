@@ -1,0 +1,129 @@
+"""The options that all environments of a mixture have, and the two kinds that are custom code."""
+
+import abc
+import hashlib
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import orjson
+
+from tokenmill.alignment.reinforcement.multi_turn.agents import AgentFunction, load_agent
+from tokenmill.errors import ConfigError, TrainingError
+from tokenmill.values import check_range
+
+__all__: list[str] = []
+
+NAME_COLUMN = "environment"
+KEY_COLUMN = "task_key"
+"""Equal for equal tasks, which are held out together."""
+NUMBER_COLUMN = "task_number"
+"""The place of a task among those that its library makes."""
+_MAX_NAME_CHARACTERS = 30
+_UNFIT_IN_NAME = re.compile(r"[^\w-]")
+Row = Mapping[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class MixtureMember(abc.ABC):
+    """An environment of a mixture."""
+
+    name: str = ""
+    """Its name in metrics and in the column ``environment``; by default that of its code or data set."""
+    weight: float = 1.0
+    """Its share of the rows, relative to the other environments."""
+
+    def __post_init__(self) -> None:
+        check_range(self, "weight", above=0, finite=True)
+        if len(self.name) > _MAX_NAME_CHARACTERS or _UNFIT_IN_NAME.search(self.name):
+            raise ConfigError(
+                "the name of an environment is unfit for a metric",
+                where="name",
+                expected=f"at most {_MAX_NAME_CHARACTERS} letters, digits and _ -",
+                got=repr(self.name),
+            )
+
+    @property
+    def label(self) -> str:
+        """The name, or its default."""
+        return self.name or _UNFIT_IN_NAME.sub("_", self._default_name())[:_MAX_NAME_CHARACTERS]
+
+    @abc.abstractmethod
+    def _default_name(self) -> str: ...
+
+
+@dataclass(frozen=True, kw_only=True)
+class CustomAgent(MixtureMember):
+    """A custom agent, which plays rows of the input ``problems``."""
+
+    kind: Literal["agent"] = "agent"
+    function: str
+    """Dotted name of ``play(row, endpoint)``."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        load_agent(self.function, "function")
+
+    def _default_name(self) -> str:
+        return self.function.split(".")[-2]  # the functions of several agents are all called play
+
+
+@dataclass(frozen=True, kw_only=True)
+class CustomTools(MixtureMember):
+    """Custom tools in TRL's convention, for rows of the input ``problems``."""
+
+    kind: Literal["tools"] = "tools"
+    factory: str = ""
+    """Dotted name of a class, as ``environment.factory``."""
+    tools: tuple[str, ...] = ()
+    """Dotted names of functions that are tools."""
+
+    def _default_name(self) -> str:
+        return self.factory.rpartition(".")[2] or "tools"
+
+
+@dataclass(frozen=True, kw_only=True)
+class LibraryAdapter(MixtureMember):
+    """An environment of another library, which brings its own tasks."""
+
+    max_concurrent_episodes: int = 256
+    """Most episodes of this environment that a rank has open at once."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_range(self, "max_concurrent_episodes", above=0, finite=True)
+
+    @abc.abstractmethod
+    def check(self) -> None:
+        """Raise a TokenmillError if the library is missing or refuses the options; it reaches no server."""
+
+    @abc.abstractmethod
+    def list_tasks(self) -> Iterator[dict[str, Any]]:
+        """Yield a row for each task, with ``prompt`` and ``KEY_COLUMN``, in the same order every time."""
+
+    @abc.abstractmethod
+    def open(self) -> AbstractAsyncContextManager[AgentFunction]:
+        """Hold what the episodes of a batch share; gives the function that plays one."""
+
+    def _refuse_options(self, error: Exception, fix: str = "") -> ConfigError:
+        return ConfigError(
+            "the environment's library has refused its options",
+            where=f"environment {self.label}",
+            got=f"{type(error).__name__}: {error!s:.1500}",
+            fix=fix,
+        )
+
+    def _check_same_task(self, row: Row, key: str) -> None:
+        """Raise TrainingError if the library now makes another task than the one of a row."""
+        if key != row[KEY_COLUMN]:
+            raise TrainingError(
+                f"task {row[NUMBER_COLUMN]} of {self.label} is not the one that the run began with",
+                fix="give the environment a fixed seed and order, and keep the version of its library",
+            )
+
+
+def hash_task(value: object) -> str:
+    """Return the ``KEY_COLUMN`` of a task with this content."""
+    return hashlib.sha256(orjson.dumps(value, option=orjson.OPT_SORT_KEYS, default=str)).hexdigest()[:32]

@@ -1,0 +1,269 @@
+"""A running server of OpenEnv, through its asynchronous client: one session for each episode.
+
+An observation becomes the user's message, and a reply becomes an action. The actions of a server that offers
+MCP tools are the policy's tool calls.
+"""
+
+import asyncio
+import contextlib
+import functools
+import json
+import logging
+import re
+from collections.abc import AsyncIterator, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+from urllib.parse import urlsplit
+
+from tokenmill.alignment.reinforcement.mixture.members import (
+    KEY_COLUMN,
+    NUMBER_COLUMN,
+    LibraryAdapter,
+    hash_task,
+)
+from tokenmill.alignment.reinforcement.mixture.policy_client import ask_policy, open_client
+from tokenmill.alignment.reinforcement.multi_turn.agents import AgentEndpoint, AgentFunction
+from tokenmill.errors import ConfigError, ContextLengthError, TrainingError
+from tokenmill.native import optional
+from tokenmill.values import check_range
+
+__all__: list[str] = []
+
+_EXTRA = "openenv"
+_TOOL_ACTIONS = ("Action", "CallToolAction", "ListToolsAction")
+"""Titles of the action's schema on servers that take calls of MCP tools."""
+_FENCED = re.compile(r"```\w*\n(.*?)```", re.DOTALL)
+_SCHEMA_SECONDS = 30
+_RETRY_SECONDS = 0.2
+_log = logging.getLogger("tokenmill.alignment")
+Message = dict[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class OpenEnvAdapter(LibraryAdapter):
+    """A server of OpenEnv; an episode's reward is the sum of its steps' rewards."""
+
+    kind: Literal["openenv"] = "openenv"
+    url: str
+    """Address of the running server, such as ``http://127.0.0.1:8000``."""
+    max_concurrent_episodes: int = 1
+    """Sessions that a rank opens at once; raise it together with the server's ``max_concurrent_envs``."""
+    num_tasks: int = 2000
+    """Tasks; each is a ``reset`` with its number as the ``seed``."""
+    reset: Mapping[str, Any] = field(default_factory=dict)
+    """Further arguments of ``reset``."""
+    system_prompt: str = ""
+    """Instructions before the first observation."""
+    observation_key: str = ""
+    """Field of an observation that the policy reads; empty: all fields, as JSON."""
+    max_turns: int = 8
+    """Most replies of an episode."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_range(self, "num_tasks", "max_turns", above=0, finite=True)
+        if not re.match(r"https?://[^/]", self.url):
+            raise ConfigError(
+                "not a server's address", where="url", expected="http://HOST:PORT", got=self.url
+            )
+        if "seed" in self.reset:
+            raise ConfigError(
+                "with one seed, all tasks would be equal", where="reset.seed", fix="leave it out"
+            )
+
+    def _default_name(self) -> str:
+        return self.kind
+
+    def check(self) -> None:
+        """As ``LibraryAdapter.check``."""
+        optional("openenv", "a server of OpenEnv", _EXTRA)
+
+    def list_tasks(self) -> Iterator[dict[str, Any]]:
+        """As ``LibraryAdapter.list_tasks``. It tries the server, so that no training waits for it in vain."""
+        self._read_action_schema()
+        for number in range(self.num_tasks):
+            yield {"prompt": f"Task {number} of {self.label}", KEY_COLUMN: hash_task([self.label, number])}
+
+    def _read_action_schema(self) -> dict[str, Any]:
+        httpx = optional("httpx", "a server of OpenEnv", _EXTRA)
+        is_local = urlsplit(self.url).hostname in ("127.0.0.1", "localhost", "::1")
+        url = f"{self.url.rstrip('/')}/schema"
+        try:
+            response = httpx.get(url, timeout=_SCHEMA_SECONDS, trust_env=not is_local)
+            return dict(response.raise_for_status().json()["action"])
+        except (httpx.HTTPError, ValueError, KeyError, TypeError) as error:
+            raise TrainingError(
+                "no server of OpenEnv answers",
+                where=f"environment {self.label}, {url}",
+                expected="the JSON schemas of its actions and observations",
+                got=f"{type(error).__name__}: {error}",
+                fix="start the server where this job can reach it, and run the same command again",
+            ) from error
+
+    @contextlib.asynccontextmanager
+    async def open(self) -> AsyncIterator[AgentFunction]:
+        """As ``LibraryAdapter.open``."""
+        schema = self._read_action_schema()
+        session_class = optional("openenv", "a server of OpenEnv", _EXTRA).GenericEnvClient
+
+        async def play(row: dict[str, Any], endpoint: AgentEndpoint) -> float:
+            while True:
+                # The episode's own time limit applies, and not the client's.
+                async with session_class(base_url=self.url, message_timeout_s=None) as session:
+                    try:
+                        first = await session.reset(seed=row[NUMBER_COLUMN], **self.reset)
+                    except Exception as error:
+                        if not _is_full(error):
+                            raise
+                        _warn_of_full_server(self.url)
+                    else:
+                        return await _Conversation(self, schema, session).play(first, client, endpoint)
+                await asyncio.sleep(_RETRY_SECONDS)
+
+        async with open_client(_EXTRA) as client:
+            yield play
+
+
+def _is_full(error: Exception) -> bool:
+    """Return whether a server has refused a session, for those of other ranks or for one that is closing."""
+    # Older clients miss the server's error if it has closed the connection before their first message.
+    closed = optional("websockets.exceptions", "a server of OpenEnv", _EXTRA).ConnectionClosedOK
+    return "CAPACITY_REACHED" in str(error) or isinstance(error, closed)
+
+
+@functools.cache
+def _warn_of_full_server(url: str) -> None:
+    _log.warning(
+        "%s has no free session, so episodes wait, for up to environment.timeout_seconds. If they time out, "
+        "raise the server's max_concurrent_envs to max_concurrent_episodes times the ranks that sample",
+        url,
+    )
+
+
+class _Conversation:
+    """The messages and the reward of one session."""
+
+    def __init__(self, options: OpenEnvAdapter, schema: Mapping[str, Any], session: Any) -> None:
+        self._options = options
+        self._schema = schema
+        self._session = session
+        self._has_tools = schema.get("title") in _TOOL_ACTIONS
+        self._reward = 0.0
+        self._is_done = False
+
+    async def play(self, first: Any, client: Any, endpoint: AgentEndpoint) -> float:
+        """Return the reward of an episode, given the result of its ``reset``."""
+        tools = await self._list_tools() if self._has_tools else []
+        messages = self._open_messages(first)
+        for turn in range(self._options.max_turns):
+            try:
+                reply = await ask_policy(client, endpoint, messages, tools)
+            except ContextLengthError:
+                if not turn:
+                    raise
+                break  # the episode keeps what it has earned, as after its last turn
+            answers = await self._call_tools(reply) if self._has_tools else [await self._act(reply)]
+            if self._is_done or not answers:
+                break
+            messages += [reply, *answers]
+        return self._reward
+
+    def _open_messages(self, first: Any) -> list[Message]:
+        instructions = [self._options.system_prompt]
+        if not self._has_tools and _find_text_field(self._schema) is None:
+            instructions.append(f"Reply with one JSON object of this schema: {json.dumps(self._schema)}")
+        messages = [{"role": "user", "content": self._describe(first.observation)}]
+        if any(instructions):
+            messages.insert(0, {"role": "system", "content": "\n\n".join(filter(None, instructions))})
+        return messages
+
+    async def _list_tools(self) -> list[dict[str, Any]]:
+        listed = await self._session.step({"type": "list_tools"})
+        if not listed.observation["tools"]:  # a server reports its failure so
+            raise TrainingError("the server lists no tools", got=_as_text(listed.observation))
+        functions = [
+            {"name": each["name"], "description": each["description"], "parameters": each["input_schema"]}
+            for each in listed.observation["tools"]
+        ]
+        return [{"type": "function", "function": each} for each in functions]
+
+    async def _call_tools(self, reply: Message) -> list[Message]:
+        answers = []
+        for call in reply.get("tool_calls") or ():
+            if self._is_done:
+                break
+            name, arguments = call["function"]["name"], json.loads(call["function"]["arguments"])
+            text = await self._step({"type": "call_tool", "tool_name": name, "arguments": arguments})
+            answers.append({"role": "tool", "tool_call_id": call["id"], "name": name, "content": text})
+        return answers
+
+    async def _act(self, reply: Message) -> Message:
+        action = read_action(reply["content"] or "", self._schema)
+        text = "Error: the reply is no JSON object." if action is None else await self._step(action)
+        return {"role": "user", "content": text}
+
+    async def _step(self, action: Mapping[str, Any]) -> str:
+        """Return the observation after an action. An invalid one is the policy's mistake, and earns 0."""
+        try:
+            result = await self._session.step(action)
+        except RuntimeError as error:
+            if "VALIDATION_ERROR" not in str(error):
+                raise
+            return "Error: the action does not fit its schema."
+        self._reward += result.reward or 0.0
+        self._is_done = result.done
+        if self._has_tools:
+            return _as_text(result.observation.get("error") or _find_tool_result(result.observation))
+        return self._describe(result.observation)
+
+    def _describe(self, observation: Mapping[str, Any]) -> str:
+        key = self._options.observation_key
+        if not key:
+            # Metadata is for the trainer, and may hold the solution.
+            return _as_text({name: value for name, value in observation.items() if name != "metadata"})
+        if key not in observation:
+            raise ConfigError(
+                f"an observation has no field {key!r}",
+                where="observation_key",
+                expected=", ".join(observation),
+            )
+        return _as_text(observation[key])
+
+
+def read_action(reply: str, schema: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the action that a reply stands for; None if it has none.
+
+    >>> word = {"required": ["guess"], "properties": {"guess": {"type": "string"}}}
+    >>> read_action(" 42 ", word), read_action('{"x": 1}', {}), read_action("left", {})
+    ({'guess': '42'}, {'x': 1}, None)
+    """
+    if (name := _find_text_field(schema)) is not None:
+        return {name: reply.strip()}
+    blocks = _FENCED.findall(reply)
+    try:
+        action = json.loads(blocks[-1] if blocks else reply)
+    except (ValueError, RecursionError):
+        return None
+    return action if isinstance(action, dict) else None
+
+
+def _find_text_field(schema: Mapping[str, Any]) -> str | None:
+    """Return the field of an action that needs only one, if that is a free text."""
+    required = schema.get("required", [])
+    if len(required) != 1:
+        return None
+    own = schema["properties"][required[0]]
+    return str(required[0]) if own.get("type") == "string" and "enum" not in own else None
+
+
+def _find_tool_result(observation: Mapping[str, Any]) -> Any:
+    """Return the text of MCP's content blocks, which a result also holds in two other forms."""
+    result = observation.get("result")
+    blocks = result.get("content") if isinstance(result, dict) else None
+    if isinstance(blocks, list) and all(isinstance(each, dict) and "text" in each for each in blocks):
+        return "\n".join(each["text"] for each in blocks)
+    return result
+
+
+def _as_text(value: object) -> str:
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)

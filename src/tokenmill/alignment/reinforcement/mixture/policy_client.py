@@ -1,0 +1,37 @@
+"""The client by which adapters ask the policy for a reply."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from tokenmill.alignment.reinforcement.multi_turn.agents import AgentEndpoint
+from tokenmill.errors import ContextLengthError, TrainingError
+from tokenmill.native import optional
+
+__all__: list[str] = []
+
+
+def open_client(extra: str) -> Any:
+    """Return an asynchronous client of httpx for loopback; ``extra`` is the one that installs it."""
+    httpx = optional("httpx", "an environment of another library", extra)
+    # A site's proxy cannot reach this process, and the episode has a time limit of its own.
+    return httpx.AsyncClient(trust_env=False, timeout=None, limits=httpx.Limits(max_connections=None))
+
+
+async def ask_policy(
+    client: Any,
+    endpoint: AgentEndpoint,
+    messages: Sequence[Mapping[str, Any]],
+    tools: Sequence[Mapping[str, Any]] = (),
+) -> dict[str, Any]:
+    """Return the policy's message; raises ContextLengthError or TrainingError if the request is refused."""
+    body: dict[str, Any] = {"model": endpoint.model, "messages": messages}
+    if tools:
+        body["tools"] = tools
+    headers = {"Authorization": f"Bearer {endpoint.api_key}"}
+    response = await client.post(f"{endpoint.base_url}/chat/completions", json=body, headers=headers)
+    content = response.json()
+    if response.is_success:
+        return dict(content["choices"][0]["message"])
+    if content["error"].get("code") == "context_length_exceeded":
+        raise ContextLengthError(content["error"]["message"])
+    raise TrainingError(content["error"]["message"])

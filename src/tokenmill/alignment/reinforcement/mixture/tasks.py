@@ -1,0 +1,158 @@
+"""The job that writes the tasks of several environments as rows, in the shares of their weights.
+
+Every task appears at least once, and those of a small environment are repeated. So the training needs no
+sampler of its own: its shuffled epochs have these shares.
+"""
+
+import itertools
+import random
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.alignment.reinforcement.mixture.kinds import Member, check_names
+from tokenmill.alignment.reinforcement.mixture.members import (
+    KEY_COLUMN,
+    NAME_COLUMN,
+    NUMBER_COLUMN,
+    LibraryAdapter,
+    hash_task,
+)
+from tokenmill.data.chat_rows import read_chat_rows
+from tokenmill.data.readers import ReaderConfig, account_of, report_reading
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
+from tokenmill.executors.ports import Ports, ports
+
+__all__ = ["EnvironmentTasksConfig", "run"]
+
+MAX_ROWS = 5_000_000
+_INPUT = "problems"
+
+
+@dataclass(frozen=True, kw_only=True)
+class EnvironmentTasksConfig:
+    """Config of ``run``."""
+
+    environments: tuple[Member, ...] = ()
+    """The environments; the training's ``environment.mixture`` must be the same."""
+    reader: ReaderConfig = field(default_factory=ReaderConfig)
+    """Format and encoding of the input ``problems``."""
+
+    def __post_init__(self) -> None:
+        check_names(self.environments, "environments")
+
+    @property
+    def custom_names(self) -> list[str]:
+        """Names of the environments whose tasks are rows of the input."""
+        return [each.label for each in self.environments if not isinstance(each, LibraryAdapter)]
+
+
+def _check(config: EnvironmentTasksConfig, request: EstimateRequest) -> Findings:
+    _check_environments(config, has_input=_INPUT in request.origins)
+    return Findings()
+
+
+def _check_environments(config: EnvironmentTasksConfig, *, has_input: bool) -> None:
+    if not config.environments:
+        raise ConfigError(
+            "no environment is named",
+            where="environments",
+            expected="a list of the kinds agent, tools, verifiers, openenv and reasoning_gym",
+            fix="--set 'environments=[{kind: reasoning_gym, dataset: chain_sum}]'",
+        )
+    if config.custom_names and not has_input:
+        raise ConfigError(
+            f"the environment {config.custom_names[0]} has no rows", fix=f"--set inputs.{_INPUT}=FILE"
+        )
+    if has_input and not config.custom_names:
+        raise ConfigError(
+            "nothing reads the rows, since these environments bring their own tasks",
+            where=f"inputs.{_INPUT}",
+            fix="leave it out",
+        )
+    for member in config.environments:
+        if isinstance(member, LibraryAdapter):
+            member.check()
+
+
+@checker(_check)
+@ports(lambda _: Ports(takes=(_INPUT,), gives=("rows",)))
+def run(config: EnvironmentTasksConfig, task: Task) -> None:
+    """Entry: write the rows of all environments; sharding whole.
+
+    Raises:
+        ConfigError: a library refuses its options, or the weights need too many rows.
+        InputError: an environment has no tasks, or a row names none of them.
+    """
+    _check_environments(config, has_input=bool(task.inputs(_INPUT)))
+    lines: dict[str, list[bytes]] = {each.label: [] for each in config.environments}
+    for number, row in enumerate(_list_rows(config, task)):
+        if number >= MAX_ROWS:
+            raise _too_many(f"more than {number:,} tasks", "lower num_tasks")
+        lines[row[NAME_COLUMN]].append(storage.dump_json(row))
+    for name, own in lines.items():
+        if not own:
+            fix = f"write {name} into the column {NAME_COLUMN} of its rows" * (name in config.custom_names)
+            raise InputError(f"the environment {name} has no tasks", fix=fix)
+    counts = count_rows([len(own) for own in lines.values()], [each.weight for each in config.environments])
+    mixed = [
+        line
+        for own, count in zip(lines.values(), counts, strict=True)
+        for line in itertools.islice(itertools.cycle(own), count)
+    ]
+    random.Random(0).shuffle(mixed)  # so that the first held-out rows are not all of one environment
+    with task.output("rows/tasks.jsonl") as file:
+        file.writelines(mixed)
+    table = [
+        [name, f"{len(own):,}", f"{count:,}", f"{100 * count / sum(counts):.1f}"]
+        for (name, own), count in zip(lines.items(), counts, strict=True)
+    ]
+    task.report.table("Environments", columns=["environment", "tasks", "rows", "share %"], rows=table)
+
+
+def count_rows(sizes: Sequence[int], weights: Sequence[float]) -> list[int]:
+    """Return the fewest rows of each environment that hold all its tasks, in the shares of the weights.
+
+    >>> count_rows([100, 30], [1, 3])
+    [100, 300]
+    """
+    rows_per_weight = max(size / weight for size, weight in zip(sizes, weights, strict=True))
+    if (total := rows_per_weight * sum(weights)) > MAX_ROWS:
+        raise _too_many(
+            f"{total:,.0f}", "give the environment with the most tasks more weight, or fewer tasks"
+        )
+    return [round(rows_per_weight * weight) for weight in weights]
+
+
+def _too_many(got: str, fix: str) -> ConfigError:
+    return ConfigError(
+        "the environments need too many rows",
+        where="environments",
+        expected=f"at most {MAX_ROWS:,}",
+        got=got,
+        fix=fix,
+    )
+
+
+def _list_rows(config: EnvironmentTasksConfig, task: Task) -> Iterator[Mapping[str, Any]]:
+    for member in config.environments:
+        if isinstance(member, LibraryAdapter):
+            for number, row in enumerate(member.list_tasks()):
+                yield {**row, NAME_COLUMN: member.label, NUMBER_COLUMN: number}
+    if not (names := config.custom_names):
+        return
+    account = account_of(task)
+    for place, given in read_chat_rows(task.inputs(_INPUT), config.reader, {}, account):
+        name = given.get(NAME_COLUMN, names[0] if len(names) == 1 else None)
+        if name not in names:
+            raise InputError(
+                f"a row does not name its environment in the column {NAME_COLUMN}",
+                where=place,
+                expected=" or ".join(names),
+                got="no such column" if name is None else f"{name!r:.80}",
+            )
+        yield {KEY_COLUMN: hash_task(given), **given, NAME_COLUMN: name}
+    report_reading(task, account)

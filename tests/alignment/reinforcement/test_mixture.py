@@ -1,0 +1,258 @@
+"""The environments of other libraries give their own rewards, and several share a run by their weights."""
+
+import json
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import torch
+from lib.alignment_jobs import CALL, run_job, write_model, write_rows
+
+import tokenmill
+from tokenmill import config
+from tokenmill.alignment.examples import Answer
+from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
+from tokenmill.alignment.reinforcement.episodes import Episodes, episodes_of
+from tokenmill.errors import ConfigError, InputError, TrainingError
+from tokenmill.parallel.collectives import alone
+from tokenmill.tokens.files import load_tokenizer
+
+ROOT = Path(__file__).parents[3]
+TASKS = "tokenmill.alignment.reinforcement.mixture.tasks.run"
+SUMS = {"kind": "reasoning_gym", "dataset": "chain_sum", "num_tasks": 4}
+AGENT = {"kind": "agent", "function": "agent_programs.forgetful"}
+TOOLS = {"kind": "tools", "factory": "lib.alignment_jobs.Ladder"}
+ECHO = {"kind": "verifiers", "taskset": "echo-taskset"}
+
+
+def build(*members, **options):
+    return config.build(EnvironmentConfig, {"mixture": list(members), **options}, config.Place("environment"))
+
+
+@pytest.fixture
+def list_rows(tmp_path_factory):
+    def run(*members, problems=()):
+        folder = tmp_path_factory.mktemp("tasks")
+        inputs = {"problems": write_rows(folder / "rows.jsonl", problems)} if problems else {}
+        [piece] = run_job(TASKS, {"environments": list(members)}, folder / "job", **inputs)["rows"]
+        rows = map(json.loads, Path(piece.url).read_text().splitlines())
+        return sorted(rows, key=lambda row: row.get("task_number", 0))
+
+    return run
+
+
+@pytest.fixture
+def play(small, list_rows):
+    """Play a task against scripted replies; returns its episodes."""
+    tokenizer = load_tokenizer(small["caller"]["tokenizer"])
+
+    def run(member, *texts, number=0, num_samples=1, changes=(), **options):
+        script = iter(texts)
+
+        def generate(turns):
+            replies = [[*tokenizer.encode(next(script)), tokenizer.end_id] for _ in turns]
+            return [[Answer(ids, logprobs=[-1.0] * len(ids))] for ids in replies]
+
+        row = list_rows(member)[number] | dict(changes)
+        episodes = Episodes(build(member, **options), tokenizer, alone(torch.device("cpu")), 200)
+        return episodes_of(episodes.run({"a": row}, num_samples, 0, generate)[0])
+
+    return run
+
+
+@pytest.fixture
+def games():
+    pytest.importorskip("openenv")
+    return pytest.importorskip("lib.openenv_games")
+
+
+@pytest.fixture
+def verifiers(monkeypatch, tmp_path):
+    found = pytest.importorskip("verifiers.v1")
+    monkeypatch.setattr("verifiers.v1.runtimes.subprocess.CACHE_DIR", tmp_path)
+    return found
+
+
+def texts_of(episode):
+    return [each["content"] for each in (*episode.prompt, *episode.messages)]
+
+
+@pytest.mark.parametrize("dataset", ["chain_sum", "word_sorting", "countdown"])
+def test_reasoning_gym_scores_as_it_does_itself(dataset, play):
+    gym = pytest.importorskip("reasoning_gym")
+    theirs = gym.create_dataset(dataset, seed=7, size=4)
+    entry, member = theirs[2], SUMS | {"dataset": dataset, "seed": 7}
+    for answer in (entry["answer"], f"{entry['answer']} or so", "0"):
+        [episode] = play(member, f"Hm. <answer>{answer}</answer>", number=2)
+        assert episode.terms == {dataset: theirs.score_answer(answer, entry)}
+        assert texts_of(episode)[:2] == [gym.utils.SYSTEM_PROMPTS["default"], entry["question"]]
+    assert play(member, entry["answer"], number=2)[0].reward == theirs.score_answer(None, entry)
+    assert play(member | {"system_prompt": ""}, entry["answer"], number=2)[0].reward == 1
+
+
+def test_a_task_that_has_changed_is_not_scored(play):
+    pytest.importorskip("reasoning_gym")
+    with pytest.raises(TrainingError, match="not the one that the run began with"):
+        play(SUMS, changes={"task_key": "other"})
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        ({"dataset": "chain_sun"}, "chain_sum"),
+        ({"options": {"digits": 2}}, "its options are .*max_digits"),
+        ({"options": {"min_digits": 9, "max_digits": 1}}, "max_digits must be"),
+        ({"options": {"seed": 2}}, "beside dataset"),
+        ({"system_prompt": "simpel"}, "simple"),
+    ],
+)
+def test_wrong_options_of_reasoning_gym_are_refused(change, words):
+    pytest.importorskip("reasoning_gym")
+    with pytest.raises(ConfigError, match=words):
+        build(SUMS | change).mixture[0].check()
+
+
+def test_an_openenv_game_in_text(games, play):
+    with games.serve_game("text", 1) as url:
+        member = {"kind": "openenv", "url": url, "num_tasks": 8}
+        [episode] = play(member | {"observation_key": "message"}, "3", "hm", "7", number=7)
+        assert texts_of(episode) == ["Guess my digit.", "3", "Higher.", "hm", "Say one digit.", "7"]
+        assert episode.terms == {"openenv": 1.5}
+        [episode] = play(member | {"max_turns": 1}, "3", number=7)
+        assert (texts_of(episode), episode.reward) == (['{"message": "Guess my digit."}', "3"], 0.5)
+        [episode] = play(member, "3" + " and so on" * 25, max_added_tokens=1, number=7)
+        assert episode.reward == 0.5
+        with pytest.raises(TrainingError, match="the game has crashed"):
+            play(member, "crash")
+        with pytest.raises(TrainingError, match=r"no field 'text'(.|\n)*message"):
+            play(member | {"observation_key": "text"})
+    with pytest.raises(TrainingError, match="no server of OpenEnv answers"):
+        play(member)
+
+
+@pytest.mark.parametrize("limit", [1, 6])
+def test_episodes_wait_for_the_sessions_of_a_small_server(limit, games, play):
+    with games.serve_game("text", 2) as url:
+        member = {"kind": "openenv", "url": url, "num_tasks": 1, "max_concurrent_episodes": limit}
+        assert [each.reward for each in play(member, *"0" * 6, num_samples=6)] == [1.0] * 6
+
+
+def test_an_invalid_action_is_the_mistake_of_the_policy(games, play):
+    with games.serve_game("json", 1) as url:
+        member = {"kind": "openenv", "url": url, "num_tasks": 1}
+        [episode] = play(member, "0", '{"digit": "x"}', 'So:\n```json\n{"digit": 0}\n```')
+    schema, _, _, not_json, _, unfit, _ = texts_of(episode)
+    assert '"digit"' in schema
+    assert (not_json[:6], unfit[:6], episode.reward) == ("Error:", "Error:", 1.0)
+
+
+@pytest.mark.filterwarnings("ignore:Accessing `Tool.inputSchema`")  # by OpenEnv 0.4
+def test_the_mcp_tools_of_openenv_are_called(games, play):
+    call = '<tool_call>\n{"name": "add", "arguments": {"a": 2, "b": 3}}\n</tool_call>'
+    with games.serve_game("tools", 1) as url:
+        [episode] = play({"kind": "openenv", "url": url, "num_tasks": 1}, call, "It is 5.")
+    assert (texts_of(episode)[-2:], episode.reward) == (["5", "It is 5."], 0.25)
+
+
+def test_the_weighted_rewards_of_verifiers_are_terms(verifiers, play, list_rows):
+    [episode] = play(ECHO, "two", number=1)
+    assert episode.terms == {"echo-taskset": 2.5, "echo-taskset.repeated": 2.0, "echo-taskset.short": 0.5}
+    assert texts_of(episode) == ["Say two.", "two"]
+    assert play(ECHO | {"options": {"taskset": {"words": ["three"]}}}, "three")[0].reward == 2.0
+    first, second, third = (row["task_key"] for row in list_rows(ECHO))
+    assert first == third != second
+    with pytest.raises(TrainingError, match="the reward has crashed"):
+        play(ECHO, "crash")
+
+
+def test_verifiers_stays_on_this_machine_and_gives_the_model_no_shell(verifiers):
+    assert verifiers.AgentConfig().runtime.type == "prime"  # the default that is replaced
+    options = {"taskset": {"base_url": "http://127.0.0.1:1"}}
+    [member] = build({"kind": "verifiers", "taskset": "openenv", "options": options}).mixture
+    player = member._build_config().player
+    assert (player.runtime.type, player.harness.id) == ("subprocess", "null")
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        ({"options": {"agent": {"harness": {"id": "bash"}}}}, "its runtime must be named"),
+        ({"options": {"taskset": {"task": {"judges": [{"id": "reference"}]}}}}, r"judges\.0\.base_url"),
+        ({"options": {"id": "user-sim"}}, "exactly one role"),
+        ({"options": {"agent": {"max_turn": 2}}}, "max_turn"),
+        ({"taskset": "no-such-taskset"}, "PYTHONPATH"),
+    ],
+)
+def test_what_verifiers_would_do_unasked_is_refused(change, words, verifiers):
+    with pytest.raises(ConfigError, match=words):
+        build(ECHO | change).mixture[0].check()
+
+
+def test_weights_are_the_shares_of_the_rows(list_rows):
+    problems = [{"prompt": "Go.", "n": n, "environment": "Ladder"} for n in range(12)]
+    problems += [{"prompt": "Go.", "n": n, "environment": "agent_programs"} for n in range(5)]
+    rows = list_rows(TOOLS, AGENT | {"weight": 3}, problems=problems)
+    assert Counter(row["environment"] for row in rows) == {"Ladder": 12, "agent_programs": 36}
+    assert len({row["task_key"] for row in rows}) == 17
+    assert len({row["environment"] for row in rows[:12]}) == 2
+
+
+@pytest.mark.parametrize(
+    ("members", "problems", "words"),
+    [
+        ([], [], "no environment is named"),
+        ([AGENT], [], "inputs.problems=FILE"),
+        ([AGENT, AGENT], [], "2 environments are called agent_programs"),
+        ([SUMS], [{"prompt": "Go."}], "nothing reads the rows"),
+        ([AGENT, TOOLS], [{"prompt": "Go."}], "does not name its environment"),
+        ([AGENT, TOOLS], [{"prompt": "Go.", "environment": "Ladder"}], "agent_programs has no tasks"),
+        ([AGENT | {"weight": 0}], [], "weight"),
+    ],
+)
+def test_a_mixture_that_cannot_work_is_refused(members, problems, words, list_rows):
+    with pytest.raises((ConfigError, InputError), match=words):
+        list_rows(*members, problems=problems)
+
+
+def test_rows_that_are_no_tasks_are_refused():
+    with pytest.raises(InputError, match="use the recipe environments"):
+        build(AGENT).find_member({"prompt": "Go.", "environment": "agent_programs"})
+
+
+def test_the_manual_shows_the_agent_that_is_trained():
+    assert (ROOT / "tests/examples/agents/guessing.py").read_text() in (ROOT / "docs/agents.md").read_text()
+
+
+def test_the_agent_of_the_manual_trains_beside_tools_and_is_evaluated(tmp_path, monkeypatch):
+    pytest.importorskip("openai")
+    monkeypatch.syspath_prepend(ROOT / "tests/examples/agents")
+    write_model(tmp_path, call=CALL)
+    rows = [{"prompt": "Guess my digit.", "secret": n, "environment": "guessing"} for n in range(10)]
+    rows += [{"prompt": "Count.", "n": n, "environment": "Ladder"} for n in range(10)]
+    write_rows(tmp_path / "games.jsonl", rows)
+    files = {"model": "model", "tokenizer": "tokenizer.json", "problems": "games.jsonl"}
+    settings = {f"inputs.{name}": str(tmp_path / path) for name, path in files.items()}
+    settings["environments"] = [{"kind": "agent", "function": "guessing.play"}, TOOLS]
+    settings |= {"jobs.examples.config.chat_template": "plain", "jobs.examples.config.heldout_share": 0.5}
+    training = {
+        "num_steps": 1,
+        "batch_size": 12,
+        "num_samples": 2,
+        "num_minibatches": 1,
+        "max_new_tokens": 30,
+    }
+    training = {f"jobs.policy.config.{name}": value for name, value in training.items()}
+    training["jobs.compare.config.num_samples"] = 1
+    tokenmill.run("environments", tmp_path / "run", settings | training, executor="local", quiet=True)
+    [path] = (tmp_path / "run/latest/policy/metrics").iterdir()
+    record = json.loads(path.read_text())
+    assert record["log_ratio"] < 1e-4
+    terms = {"environment/guessing", "environment/guessing.solved", "environment/Ladder"}
+    assert {f"heldout_reward/{name}" for name in terms} <= record["before"].keys()
+    settings |= {"jobs.score.config.num_samples": 1, "jobs.score.config.max_new_tokens": 30}
+    tokenmill.run("evaluate-environments", tmp_path / "score", settings, executor="local", quiet=True)
+    [compared] = (tmp_path / "run/latest/compare/comparison").glob("table*")
+    [scored] = (tmp_path / "score/latest/score/comparison").glob("table*")
+    [alone_row], [start, _] = json.loads(scored.read_text()), json.loads(compared.read_text())
+    assert terms <= start["terms"].keys()
+    assert alone_row["num_prompts"] == start["num_prompts"]
