@@ -4,7 +4,7 @@
 # model on held-out tasks (docs/environments.md).
 #
 #     tokenmill run environments --set inputs.model=MODEL \
-#         --set 'environments=[{kind: reasoning_gym, dataset: chain_sum}]'
+#         --set 'environments=[{kind: reasoning_gym, dataset: countdown}]'
 #
 # - Your own agent: --set 'environments=[{kind: agent, function: mine.play}]' --set inputs.problems=ROWS
 # - Benchmarks before and after: --set benchmarks.suite=instruct --set benchmarks.allow_code=true
@@ -19,7 +19,8 @@ jobs:
   tasks:
     entry: tokenmill.alignment.reinforcement.mixture.tasks.run
     inputs: {problems: problems}
-    config: {environments: []}
+    config:
+      environments: [{kind: reasoning_gym, dataset: chain_sum}]
     sharding: {mode: whole}
     resources: {memory_bytes: 4_000_000_000}
   examples:

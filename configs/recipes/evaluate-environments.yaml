@@ -3,7 +3,7 @@
 # The model plays tasks of the environments, and nothing is trained (docs/environments.md).
 #
 #     tokenmill run evaluate-environments --set inputs.model=MODEL \
-#         --set 'environments=[{kind: reasoning_gym, dataset: chain_sum}]'
+#         --set 'environments=[{kind: reasoning_gym, dataset: countdown}]'
 name: evaluate-environments
 
 inputs:
@@ -15,7 +15,8 @@ jobs:
   tasks:
     entry: tokenmill.alignment.reinforcement.mixture.tasks.run
     inputs: {problems: problems}
-    config: {environments: []}
+    config:
+      environments: [{kind: reasoning_gym, dataset: chain_sum}]
     sharding: {mode: whole}
     resources: {memory_bytes: 4_000_000_000}
   examples:

@@ -364,3 +364,8 @@ def test_two_ranks_keep_the_same_step_and_give_the_same_verdict(layout, noise, t
     torch.testing.assert_close(two.tensors(), one.tensors(), rtol=0, atol=1e-8)
     for key in ("verdict", "examples"):
         assert two.state.extra["tuning"][key] == one.state.extra["tuning"][key]
+
+
+def test_heldout_rows_that_are_not_measured_are_advised_first():
+    evidence = replace(worsened([1, 2], [1, 2]), num_train_rows=1000, num_heldout_rows=50)
+    assert describe_details(evidence)[-1].endswith("--set jobs.sft.config.heldout_examples=50")

@@ -1,4 +1,4 @@
-"""A taskset of verifiers with a harness of its own, since the built-in ones install packages when they start."""
+"""A taskset of verifiers with a harness of its own, since the built-in ones install packages."""
 
 import httpx
 import verifiers.v1 as vf

@@ -9,6 +9,7 @@ are over prompts, so they do not show how much trainings differ: the win rate of
 
 import functools
 import gc
+import itertools
 import math
 import statistics
 from collections.abc import Collection, Mapping, Sequence
@@ -208,11 +209,10 @@ def summary(seeds: Sequence[Records], start: Records, num_samples: int) -> dict[
 def _summarize_terms(seeds: Sequence[Records], num_samples: int) -> dict[str, dict[str, float]]:
     """Return the interval of each term of the reward, over the prompts that have it; it needs two."""
     scores: dict[str, dict[int, list[float]]] = {}
-    for records in seeds:
-        for place, record in enumerate(records):
-            for name, score in record.get("terms", {}).items():  # earlier releases stored none
-                if score is not None:
-                    scores.setdefault(name, {}).setdefault(place // num_samples, []).append(score)
+    for place, record in itertools.chain.from_iterable(map(enumerate, seeds)):
+        for name, score in record.get("terms", {}).items():  # earlier releases stored none
+            if score is not None:
+                scores.setdefault(name, {}).setdefault(place // num_samples, []).append(score)
     means = {name: [statistics.fmean(each) for each in own.values()] for name, own in scores.items()}
     return {
         name.removeprefix("reward/"): _interval(torch.tensor(own, dtype=torch.float64))

@@ -84,7 +84,12 @@ def report_verdict(task: Task, evidence: TuningEvidence) -> None:
     task.log.info("%s", " ".join(sentences))
     task.report.note(f"{VERDICT_TITLE}{name}", *sentences)
     metrics = sorted(evidence.measurements[0].values) if 0 in evidence.measurements else []
-    changes = {f"held-out {metric}": evidence.change(metric) for metric in metrics}
+    # The long form would be cut off at a terminal, just where the environments differ.
+    labels = {
+        metric: f"held-out {metric}".replace("held-out reward/environment/", "reward of ")
+        for metric in metrics
+    }
+    changes = {labels[metric]: evidence.change(metric) for metric in metrics}
     changes["loss on general texts"] = evidence.general_change()
     rows = [
         [label, f"{each.before:.4g}", f"{each.after:.4g}", format_interval(each), each.num_rows]

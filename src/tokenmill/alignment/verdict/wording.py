@@ -114,6 +114,10 @@ def describe_details(evidence: TuningEvidence) -> list[str]:
 
 def _advise_more_rows(evidence: TuningEvidence) -> str:
     """Advise a larger held-out share only where it is likely to help; rows are held out by a hash."""
+    change = evidence.change()
+    if change is not None and 2 * change.num_rows <= evidence.num_heldout_rows:
+        option = f"jobs.{evidence.job}.config.heldout_examples={min(evidence.num_heldout_rows, 64)}"
+        return f"Measure more of them: --set {option}"
     expected = _ADVISED_SHARE * (evidence.num_train_rows + evidence.num_heldout_rows)
     if expected < 1.5 * max(MIN_QUESTIONS, evidence.num_heldout_rows):
         return "Add rows."

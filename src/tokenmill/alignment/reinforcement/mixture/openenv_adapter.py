@@ -110,18 +110,22 @@ class OpenEnvAdapter(LibraryAdapter):
             while True:
                 # The episode's own time limit applies, and not the client's.
                 async with session_class(base_url=self.url, message_timeout_s=None) as session:
-                    try:
-                        first = await session.reset(seed=row[NUMBER_COLUMN], **self.reset)
-                    except Exception as error:
-                        if not _is_full(error):
-                            raise
-                        _warn_of_full_server(self.url)
-                    else:
+                    if (first := await self._reset(session, row[NUMBER_COLUMN])) is not None:
                         return await _Conversation(self, schema, session).play(first, client, endpoint)
                 await asyncio.sleep(_RETRY_SECONDS)
 
         async with open_client(_EXTRA) as client:
             yield play
+
+    async def _reset(self, session: Any, seed: int) -> Any:
+        """Return the first result of a session; None if the server has no room for it."""
+        try:
+            return await session.reset(seed=seed, **self.reset)
+        except Exception as error:
+            if not _is_full(error):
+                raise
+        _warn_of_full_server(self.url)
+        return None
 
 
 def _is_full(error: Exception) -> bool:

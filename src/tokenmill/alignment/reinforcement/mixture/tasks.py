@@ -71,7 +71,7 @@ def _check_environments(config: EnvironmentTasksConfig, *, has_input: bool) -> N
         raise ConfigError(
             "nothing reads the rows, since these environments bring their own tasks",
             where=f"inputs.{_INPUT}",
-            fix="leave it out",
+            fix="leave it out, or name their environment: --set 'environments=[{kind: agent, function: F}]'",
         )
     for member in config.environments:
         if isinstance(member, LibraryAdapter):
