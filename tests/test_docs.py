@@ -134,7 +134,7 @@ def examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         (tmp_path / name).write_text(text)
     (tmp_path / "tests").mkdir()
     (tmp_path / "tests/examples").symlink_to(ROOT / "tests/examples")
-    (tmp_path / "openai.py").write_text("OpenAI = None")  # no extra has it, and the agent is only imported
+    (tmp_path / "openai.py").write_text("OpenAI = None")  # the agent is only imported
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setattr("tokenmill.data.trained.language_id.obtain", lambda **_: False)  # no network

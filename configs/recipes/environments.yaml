@@ -1,10 +1,10 @@
-# Alignment: GRPO in one or several environments: agents, verifiers, OpenEnv, reasoning-gym
+# Alignment: GRPO with agents, verifiers or OpenEnv
 #
 # Trains on the tasks of the environments, in the shares of their weights, and compares the result with the initial
 # model on held-out tasks (docs/environments.md).
 #
 #     tokenmill run environments --set inputs.model=MODEL \
-#         --set 'environments=[{kind: reasoning_gym, dataset: countdown}]'
+#         --set 'environments=[{kind: reasoning_gym, dataset: leg_counting}]'
 #
 # - Your own agent: --set 'environments=[{kind: agent, function: mine.play}]' --set inputs.problems=ROWS
 # - Benchmarks before and after: --set benchmarks.suite=instruct --set benchmarks.allow_code=true
@@ -33,7 +33,7 @@ jobs:
     inputs: &inputs {checkpoint: model, tokenizer: examples.tokenizer, examples: examples.examples}
     config:
       method: grpo
-      environment: {mixture: "${jobs.tasks.config.environments}"}
+      environment: {mixture: "${jobs.tasks.config.environments}", num_retries: 1}
       rewards: []          # terms beside those of the environments
       batch_size: 64
       num_samples: 8

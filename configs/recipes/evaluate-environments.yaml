@@ -1,9 +1,9 @@
-# Evaluation: A model's rewards in environments: agents, verifiers, OpenEnv, reasoning-gym
+# Evaluation: A model's rewards in environments
 #
 # The model plays tasks of the environments, and nothing is trained (docs/environments.md).
 #
 #     tokenmill run evaluate-environments --set inputs.model=MODEL \
-#         --set 'environments=[{kind: reasoning_gym, dataset: countdown}]'
+#         --set 'environments=[{kind: reasoning_gym, dataset: leg_counting}]'
 name: evaluate-environments
 
 inputs:

@@ -1,9 +1,13 @@
 """The environments of other libraries give their own rewards, and several share a run by their weights."""
 
+import contextlib
+import itertools
 import json
 from collections import Counter
 from pathlib import Path
 
+import agent_programs
+import numpy as np
 import pytest
 import torch
 from lib.alignment_jobs import CALL, run_job, write_model, write_rows
@@ -11,9 +15,12 @@ from lib.alignment_jobs import CALL, run_job, write_model, write_rows
 import tokenmill
 from tokenmill import config
 from tokenmill.alignment.examples import Answer
+from tokenmill.alignment.reinforcement.diagnosis import check_groups
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
 from tokenmill.alignment.reinforcement.episodes import Episodes, episodes_of
+from tokenmill.alignment.reinforcement.mixture.reasoning_gym_process import DatasetProcess
 from tokenmill.errors import ConfigError, InputError, TrainingError
+from tokenmill.executors.frozen.modules import _dotted_names
 from tokenmill.parallel.collectives import alone
 from tokenmill.tokens.files import load_tokenizer
 
@@ -77,17 +84,38 @@ def texts_of(episode):
     return [each["content"] for each in (*episode.prompt, *episode.messages)]
 
 
-@pytest.mark.parametrize("dataset", ["chain_sum", "word_sorting", "countdown"])
+@pytest.mark.parametrize("dataset", ["chain_sum", "countdown"])
 def test_reasoning_gym_scores_as_it_does_itself(dataset, play):
     gym = pytest.importorskip("reasoning_gym")
     theirs = gym.create_dataset(dataset, seed=7, size=4)
-    entry, member = theirs[2], SUMS | {"dataset": dataset, "seed": 7}
+    entry, member = theirs[2], SUMS | {"dataset": dataset, "seed": 7, "allow_code": dataset == "countdown"}
     for answer in (entry["answer"], f"{entry['answer']} or so", "0"):
         [episode] = play(member, f"Hm. <answer>{answer}</answer>", number=2)
         assert episode.terms == {dataset: theirs.score_answer(answer, entry)}
         assert texts_of(episode)[:2] == [gym.utils.SYSTEM_PROMPTS["default"], entry["question"]]
     assert play(member, entry["answer"], number=2)[0].reward == theirs.score_answer(None, entry)
     assert play(member | {"system_prompt": ""}, entry["answer"], number=2)[0].reward == 1
+
+
+def test_a_verifier_that_raises_or_hangs_gives_nothing(play, caplog):
+    pytest.importorskip("reasoning_gym")
+    [episode] = play(SUMS | {"dataset": "prime_factorization", "system_prompt": ""}, "abc")
+    assert (episode.reward, "ValueError" in caplog.text) == (0, True)
+    member = SUMS | {"dataset": "spiral_matrix", "system_prompt": "", "allow_code": True}
+    [episode] = play(member, "__import__('signal').raise_signal(14)")  # as the alarm does
+    assert (episode.reward, "no score within" in caplog.text) == (0, True)
+    assert not play(member, "1")[0].has_failed
+
+
+def test_a_generator_that_iterates_over_sets_gives_the_same_tasks_in_every_process():
+    pytest.importorskip("reasoning_gym")
+    found = []
+    for numbers in ([0, 1, 2], [2, 1, 0]):
+        with contextlib.closing(
+            DatasetProcess({"name": "isomorphic_strings", "seed": 0, "size": 3})
+        ) as process:
+            found.append({number: process.ask({"number": number}) for number in numbers})
+    assert found[0] == found[1]
 
 
 def test_a_task_that_has_changed_is_not_scored(play):
@@ -103,6 +131,7 @@ def test_a_task_that_has_changed_is_not_scored(play):
         ({"options": {"digits": 2}}, "its options are .*max_digits"),
         ({"options": {"min_digits": 9, "max_digits": 1}}, "max_digits must be"),
         ({"options": {"seed": 2}}, "beside dataset"),
+        ({"dataset": "n_queens"}, "allow_code"),
         ({"system_prompt": "simpel"}, "simple"),
     ],
 )
@@ -165,9 +194,10 @@ def test_the_weighted_rewards_of_verifiers_are_terms(verifiers, play, list_rows)
         play(ECHO, "crash")
 
 
-def test_verifiers_stays_on_this_machine_and_gives_the_model_no_shell(verifiers):
+@pytest.mark.parametrize("player", [{}, {"runtime": {}}])
+def test_verifiers_stays_on_this_machine_and_gives_the_model_no_shell(player, verifiers):
     assert verifiers.AgentConfig().runtime.type == "prime"  # the default that is replaced
-    options = {"taskset": {"base_url": "http://127.0.0.1:1"}}
+    options = {"taskset": {"base_url": "http://127.0.0.1:1"}, "player": player}
     [member] = build({"kind": "verifiers", "taskset": "openenv", "options": options}).mixture
     player = member._build_config().player
     assert (player.runtime.type, player.harness.id) == ("subprocess", "null")
@@ -178,6 +208,8 @@ def test_verifiers_stays_on_this_machine_and_gives_the_model_no_shell(verifiers)
     [
         ({"options": {"agent": {"harness": {"id": "bash"}}}}, "its runtime must be named"),
         ({"options": {"taskset": {"task": {"judges": [{"id": "reference"}]}}}}, r"judges\.0\.base_url"),
+        ({"options": {"agent": {"harness": {"id": "bash"}, "runtime": {"memory": 4}}}}, "must be named"),
+        ({"options": {"agent": {"runtime": {"cpu": 2}}}}, "cpu"),
         ({"options": {"id": "user-sim"}}, "exactly one role"),
         ({"options": {"agent": {"max_turn": 2}}}, "max_turn"),
         ({"taskset": "no-such-taskset"}, "PYTHONPATH"),
@@ -186,6 +218,73 @@ def test_verifiers_stays_on_this_machine_and_gives_the_model_no_shell(verifiers)
 def test_what_verifiers_would_do_unasked_is_refused(change, words, verifiers):
     with pytest.raises(ConfigError, match=words):
         build(ECHO | change).mixture[0].check()
+
+
+def test_verifiers_sends_nothing_for_the_policy_to_a_proxy(verifiers, list_rows, monkeypatch):
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
+    monkeypatch.setenv("no_proxy", "example.invalid")
+    with pytest.raises(ConfigError, match="export no_proxy"):
+        list_rows(ECHO)
+
+
+def test_a_local_taskset_is_among_the_modules_that_a_run_keeps():
+    member = {
+        "kind": "verifiers",
+        "taskset": "me/My-Tasks@1.0",
+        "options": {"agent": {"harness": {"id": "loop"}}},
+    }
+    assert {name.partition(".")[0] for name in _dotted_names([member])} == {"my_tasks", "loop"}
+
+
+@pytest.fixture
+def play_rows(small):
+    tokenizer = load_tokenizer(small["caller"]["tokenizer"])
+
+    def run(environment, name, num_samples):
+        def generate(turns):
+            return [[Answer([tokenizer.end_id], logprobs=[-1.0])] for _ in turns]
+
+        rows = {"a": {"prompt": "Go.", "environment": name, "task_key": "a"}}
+        episodes = Episodes(environment, tokenizer, alone(torch.device("cpu")), 200)
+        return episodes.run(rows, num_samples, 0, generate)
+
+    return run
+
+
+@pytest.mark.parametrize("members", [[TOOLS], [TOOLS, AGENT]])
+def test_the_episodes_of_a_prompt_draw_the_same_task_as_without_a_mixture(members, play_rows):
+    [plain] = play_rows(EnvironmentConfig(factory=TOOLS["factory"]), "", 8)
+    [mixed] = play_rows(build(*members), "Ladder", 8)
+    assert [each.prompt for each in episodes_of(mixed)] == [episodes_of(plain)[0].prompt] * 8
+
+
+def test_a_failed_episode_is_played_again_and_a_step_without_prompts_names_the_cause(play_rows, monkeypatch):
+    calls = itertools.count()
+
+    def flaky(row, endpoint):
+        if next(calls) % 5 == 0:
+            raise ConnectionError("the game is away")
+        agent_programs.ask(endpoint, [agent_programs.user("go")])
+        return np.True_
+
+    monkeypatch.setattr(agent_programs, "custom", flaky)
+    member = {"kind": "agent", "function": "agent_programs.custom"}
+    found = episodes_of(play_rows(build(member, num_retries=1), "agent_programs", 4)[0])
+    assert [each.score for each in found] == [1.0] * 4
+    assert [name for each in found for name in each.problems] == ["episode_retried"]
+    with pytest.raises(TrainingError, match=r"the game is away(.|\n)*num_retries"):
+        check_groups(play_rows(build(member), "agent_programs", 4), 1)
+
+
+def test_an_agent_that_repeats_a_refused_request_times_out(play_rows, monkeypatch):
+    def stubborn(row, endpoint):
+        while True:
+            agent_programs.post(endpoint, [agent_programs.user("go")])
+
+    monkeypatch.setattr(agent_programs, "custom", stubborn)
+    member = {"kind": "agent", "function": "agent_programs.custom"}
+    with pytest.raises(TrainingError, match="hangs"):
+        play_rows(build(member, max_requests=1, timeout_seconds=0.3), "agent_programs", 1)
 
 
 def test_weights_are_the_shares_of_the_rows(list_rows):

@@ -138,3 +138,14 @@ def test_an_evaluation_refuses_tests_that_every_program_passes(tests):
     problem = Problem(id="", task="", prompt_version="", query="", answers=(tests,), judge="python")
     with pytest.raises(InputError, match="no tests"):
         judge([problem], ["pass"], Sandbox(ALLOWED))
+
+
+def test_a_program_has_the_modules_of_livecodebench_without_an_import():
+    program = METHOD.format("reduce(add, [x, min(x, maxsize), randint(0, 0), pow(2, 2, 4)])")
+    assert rewards(LAYOUTS["livecodebench, calls"][1], block(program)) == [1.0]
+
+
+def test_leading_imports_do_not_let_a_program_claim_equality():
+    liar = "class A:\n    def __eq__(self, other): return True\ndef twice(x): return A()"
+    row = {"tests": ["import math", "assert twice(2) == math.sqrt(16)"]}
+    assert rewards(row, block(FUNCTION.format("2 * x")), block(liar)) == [1.0, 0.0]

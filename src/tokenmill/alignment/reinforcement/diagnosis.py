@@ -11,7 +11,9 @@ import torch
 from torch import Tensor
 
 from tokenmill.alignment.examples import Example
+from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
 from tokenmill.alignment.reinforcement.episodes import episodes_of, list_episodes
+from tokenmill.alignment.reinforcement.mixture.members import NAME_COLUMN, CustomTools
 from tokenmill.alignment.reinforcement.reward_samples import RewardSample, Scores, samples_of
 from tokenmill.errors import StorageError, TrainingError
 from tokenmill.executors.gangs.episode_files import write_episodes
@@ -81,6 +83,30 @@ def describe_rewards(batches: Sequence[ScoredBatch]) -> dict[str, float]:
     return found
 
 
+def check_groups(examples: Sequence[Example], step: int) -> None:
+    """Raise TrainingError with the cause if a step has no prompt left, and episodes have failed."""
+    if failures := [each.failure for each in list_episodes(examples) if each.failure]:
+        raise TrainingError(
+            f"{len(failures)} failed episodes have left step {step} without a prompt; {failures[0]['what']}",
+            where=failures[0].get("where", ""),
+            got=failures[0]["got"],
+            fix=f"{failures[0]['fix']}. If it fails only at times: "
+            "--set jobs.JOB.config.environment.num_retries=3",
+        )
+
+
+def check_environments(
+    config: EnvironmentConfig, examples: Sequence[Example], state: dict[str, Any], step: int, num_steps: int
+) -> None:
+    """Apply ``check_tools`` to each environment with tools, so that a sound one hides no other."""
+    if not config.mixture and not config.agent:
+        check_tools(examples, state, step, num_steps)
+    for member in config.mixture:
+        if isinstance(member, CustomTools):
+            own = [each for each in examples if each.columns[NAME_COLUMN] == member.label]
+            check_tools(own, state.setdefault(f"tools of {member.label}", {}), step, num_steps)
+
+
 def check_tools(examples: Sequence[Example], state: dict[str, Any], step: int, num_steps: int) -> None:
     """Raise TrainingError if all calls of tools have raised in the first steps; ``state`` counts them."""
     if state.get("any_call_succeeded"):
@@ -134,7 +160,10 @@ def choose_episodes(batches: Sequence[ScoredBatch], tokenizer: Tokenizer) -> lis
     unknown = [n for n, each in enumerate(rewards) if not math.isfinite(each)]
     chosen = {"Best": known[-1], "Worst": known[0]} if known else {}
     if unknown:
-        chosen["Without a reward"] = unknown[0]
+        # The sound episodes of its prompt have no reward either.
+        episodes = [each for batch in batches for example in batch.examples for each in episodes_of(example)]
+        failed = [n for n, each in enumerate(episodes) if each and each.has_failed]
+        chosen["Without a reward"] = (failed or unknown)[0]
     found = []
     for title, number in chosen.items():
         batch, place = places[number]
@@ -156,6 +185,8 @@ def _describe_outcome(sample: RewardSample, reward: float, terms: Mapping[str, f
     words += [f"{name} × {count}" for name, count in Counter(sample.problems).items()]
     if not sample.is_finished:
         words.append("cut off")
+    if sample.episode and (failure := sample.episode.failure):
+        words.append(_shorten(f"{failure['what']}: {failure['got']}", _MAX_ERROR_CHARACTERS))
     return ", ".join(words)
 
 

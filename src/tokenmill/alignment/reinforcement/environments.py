@@ -63,6 +63,8 @@ class EnvironmentConfig:
     """Most episodes that a rank has open at once."""
     max_failed_share: float = added(0.25)
     """Share of a batch's episodes, rounded up, that may raise or hang and be left out; more end the job."""
+    num_retries: int = added(0)
+    """Times that a failed episode is played again before it counts as failed, which drops its prompt."""
     mixture: tuple[Member, ...] = added(())
     """Several environments in place of ``factory``, ``tools`` and ``agent``; the other options hold for all.
     The rows come from the job ``tasks`` of the recipe ``environments``, which applies the weights."""
@@ -72,6 +74,7 @@ class EnvironmentConfig:
         check_range(self, "num_threads", "timeout_seconds", above=0, finite=True)
         check_range(self, "max_requests", "max_concurrent_episodes", above=0, finite=True)
         check_range(self, "max_failed_share", at_least=0, at_most=1)
+        check_range(self, "num_retries", at_least=0, at_most=10)
         if self.mixture:
             self._check_mixture()
             return
@@ -126,10 +129,6 @@ class EnvironmentConfig:
             fix="use the recipe environments, and --set 'environments=[…]'",
         )
 
-    def has_tools(self, row: Mapping[str, Any]) -> bool:
-        """Return whether tokenmill calls the tools of a row's episodes, and no agent does."""
-        return isinstance(self.find_member(row), CustomTools) if self.mixture else not self.agent
-
     @property
     def agent_function(self) -> Any:
         """The function that ``agent`` names."""
@@ -138,7 +137,8 @@ class EnvironmentConfig:
     @property
     def is_lockstep(self) -> bool:
         """True if episodes advance in a fixed order."""
-        return not self.agent and not self.mixture and self.num_threads == 1
+        has_agent = bool(self.agent) or not all(isinstance(each, CustomTools) for each in self.mixture)
+        return not has_agent and self.num_threads == 1
 
     def find_tool_name(self, tool: str) -> str:
         """Return the dotted name of a tool."""

@@ -126,7 +126,9 @@ class Episodes:
             cause = TrainingError(
                 first["what"], where=first.get("where", ""), got=first["got"], fix=first["fix"]
             )
-            _log.warning("%d episodes are left out; %s", len(failures), cause)
+            _log.warning(
+                "%d episodes are left out, with the others of their prompts; %s", len(failures), cause
+            )
         groups = [found[start : start + num_samples] for start in range(0, len(found), num_samples)]
         examples: list[Example] = self._shared([join_group(each, self._tokenizer.end_id) for each in groups])
         return examples

@@ -27,7 +27,8 @@ from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.reinforcement.diagnosis import (
     ScoredBatch,
     average_metrics,
-    check_tools,
+    check_environments,
+    check_groups,
     diagnose,
     record_episodes,
 )
@@ -263,8 +264,7 @@ class OnPolicy:
         for number in range(first, first + (config.max_sampling_rounds if config.dynamic_sampling else 1)):
             sampled, staleness = self._sample(step, number)
             if config.environment:
-                with_tools = [each for each in sampled if config.environment.has_tools(each.columns)]
-                check_tools(with_tools, self.state, step, self.num_steps)
+                check_environments(config.environment, sampled, self.state, step, self.num_steps)
             own_pk, terms = self._reward(sampled)
             scored.append(ScoredBatch(sampled, own_pk, self._rewards.terms))
             if self._distills:  # needs no rewards
@@ -282,6 +282,8 @@ class OnPolicy:
                 break
         if self._is_recorded(step):
             record_episodes(self._session.task, step, scored, self._session.tokenizer)
+        if not examples:
+            check_groups(sampled, step)
         metrics = {**diagnose(scored, means), **counts, "staleness": staleness}
         if not self._distills:
             metrics["flat"] = int(self._check_rewards(examples, rewards_pk, counts, step))

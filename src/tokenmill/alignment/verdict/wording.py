@@ -20,6 +20,7 @@ _COSTLY_RISE = 0.1
 """Share by which the loss of the general texts may rise at a small cost."""
 _NAMES = {"kl": "KL to the teacher"}
 _ADVISED_SHARE = 0.2
+_ADVISED_ROWS = 64
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,10 +115,10 @@ def describe_details(evidence: TuningEvidence) -> list[str]:
 
 def _advise_more_rows(evidence: TuningEvidence) -> str:
     """Advise a larger held-out share only where it is likely to help; rows are held out by a hash."""
-    change = evidence.change()
-    if change is not None and 2 * change.num_rows <= evidence.num_heldout_rows:
-        option = f"jobs.{evidence.job}.config.heldout_examples={min(evidence.num_heldout_rows, 64)}"
-        return f"Measure more of them: --set {option}"
+    measured = [len(each.questions) for each in evidence.measurements.values()]
+    wanted = min(evidence.num_heldout_rows, _ADVISED_ROWS)
+    if measured and 2 * max(measured) <= wanted:
+        return f"Measure more of them: --set jobs.{evidence.job}.config.heldout_examples={wanted}"
     expected = _ADVISED_SHARE * (evidence.num_train_rows + evidence.num_heldout_rows)
     if expected < 1.5 * max(MIN_QUESTIONS, evidence.num_heldout_rows):
         return "Add rows."

@@ -22,8 +22,11 @@ __all__: list[str] = []
 
 VALUES = "_values"
 """Name of the program's values in the assertions of ``check_assertions``."""
-_MODULES = ("string", "re", "collections", "heapq", "bisect", "copy", "math", "itertools", "functools")
-"""LiveCodeBench and APPS let a program use these, ``typing`` and ``sys`` without an import."""
+_MODULES = (
+    *("string", "re", "datetime", "collections", "heapq", "bisect", "copy", "math", "random", "statistics"),
+    *("itertools", "functools", "operator", "io", "sys", "json"),
+)
+"""LiveCodeBench and APPS let a program use these and ``typing`` without an import."""
 _RECURSION_LIMIT = 50_000  # as in LiveCodeBench
 _COLLECTIONS: Mapping[str, Any] = {
     kind.__name__: kind for kind in (list, tuple, set, frozenset, deque, bytes)
@@ -138,7 +141,7 @@ def _new_scope(name: str, *, has_modules: bool) -> dict[str, Any]:
         names: dict[str, Any] = {}
         _execute("".join(f"from {each} import *\n" for each in (*_MODULES, "typing")), names)
         _execute("from collections import Counter, OrderedDict, ChainMap", names)  # not those of typing
-        _execute(f"import sys, {', '.join(_MODULES)}", names)
+        _execute(f"import {', '.join(_MODULES)}", names)
         scope |= {key: value for key, value in names.items() if not hasattr(builtins, key)}
     return scope
 

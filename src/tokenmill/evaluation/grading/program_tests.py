@@ -14,6 +14,7 @@ Pairs(inputs=['4'], outputs=['8'], fn_name='')
 import ast
 import base64
 import contextlib
+import itertools
 import json
 import pickletools
 import re
@@ -150,9 +151,16 @@ def _read_statements(statements: Sequence[str], row: Mapping[str, Any]) -> Scrip
     tree = parse_code(code := "\n".join(statements))
     if tree is None or all(isinstance(each, ast.Expr) and not _has_call(each) for each in tree.body):
         raise ValueError(f"a list of texts that are no Python tests: {statements!r:.100}")
-    if all(isinstance(each, ast.Assert) for each in tree.body):
-        return Assertions(list(statements), "\n".join(setup))
+    imports = list(itertools.takewhile(_is_import, statements))
+    rest = parse_code("\n".join(statements[len(imports) :]))
+    if rest and rest.body and all(isinstance(each, ast.Assert) for each in rest.body):
+        return Assertions(list(statements[len(imports) :]), "\n".join([*setup, *imports]))
     return Script("\n".join([*setup, code]))
+
+
+def _is_import(statement: str) -> bool:
+    tree = parse_code(statement)
+    return tree is not None and all(isinstance(each, ast.Import | ast.ImportFrom) for each in tree.body)
 
 
 def _has_call(statement: ast.stmt) -> bool:

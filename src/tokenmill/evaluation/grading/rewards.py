@@ -19,6 +19,7 @@ __all__: list[str] = []
 
 
 _ALWAYS_GIVEN = ("prompts", "completions", "completion_ids")
+_LOOP_LOCK = threading.Lock()
 _CONTEXT = ("trainer_state", "log_metric", "log_extra")
 """The arguments that a function gets only if it takes them, since earlier releases gave none of them."""
 
@@ -96,11 +97,16 @@ def _find_context_names(code: Callable[..., Any]) -> set[str]:
     return names | (outer.keys() & set(_CONTEXT))
 
 
+def find_event_loop() -> asyncio.AbstractEventLoop:
+    """Return the loop of all rewards and episodes of this process. It lasts, so they can keep connections."""
+    with _LOOP_LOCK:
+        return _start_loop(os.getpid())
+
+
 @functools.cache
 def _start_loop(_process: int) -> asyncio.AbstractEventLoop:
-    """Return the event loop of a process. It lasts, so that a function can keep its connections."""
     loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, name="rewards", daemon=True).start()
+    threading.Thread(target=loop.run_forever, name="event-loop", daemon=True).start()
     return loop
 
 
@@ -111,7 +117,7 @@ def _wait_for(result: Awaitable[Any]) -> Any:
         except (SystemExit, KeyboardInterrupt) as error:  # these would end the loop, and leave us waiting
             raise RuntimeError(repr(error)) from error
 
-    return asyncio.run_coroutine_threadsafe(wait(), _start_loop(os.getpid())).result()
+    return asyncio.run_coroutine_threadsafe(wait(), find_event_loop()).result()
 
 
 def call_reward(

@@ -181,12 +181,10 @@ def _list_uses(run: Path) -> dict[str, list[str]]:
     names = [text for key in _CODE_KEYS for text in _select(jobs, key)]
     places = [text for _, text in jobs if text.startswith(("/", "~", "../")) or "://" in text]
     custom = [name for name in names if _DOTTED_NAME.fullmatch(name)]
+    custom += dict.fromkeys(_select(jobs, "taskset"))  # of verifiers: a module without a dot
     return {
         "jobs": [text for keys, text in record if keys == ("jobs", "name")],
-        "custom code": [
-            *custom,
-            *dict.fromkeys(_select(jobs, "taskset")),
-        ],  # a taskset is a module without a dot
+        "custom code": custom,
         "commands": [" ".join(dict.fromkeys(map(_without_secrets, _select(jobs, "command"))))],
         "frozen code": [str(run / "code" / name) for name in snapshots],
         "stored modules": [str(run / "sources" / name) for name in archives if name],

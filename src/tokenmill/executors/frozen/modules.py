@@ -230,8 +230,21 @@ def _dotted_names(value: Any) -> Iterator[str]:
         if _DOTTED.fullmatch(value) and not os.path.exists(value):  # else it is a file, such as train.jsonl
             yield value.replace(":", ".")
     elif isinstance(value, Mapping | list | tuple):
+        if isinstance(value, Mapping) and value.get("kind") == "verifiers":
+            yield from _plugin_names(value)
         for item in value.values() if isinstance(value, Mapping) else value:
             yield from _dotted_names(item)
+
+
+def _plugin_names(value: Any) -> Iterator[str]:
+    """Yield a dotted name in each module that verifiers imports for an id such as ``me/my-tasks@1.0``."""
+    for key, item in value.items() if isinstance(value, Mapping) else enumerate(value):
+        if key in ("taskset", "id") and isinstance(item, str):
+            module = item.rpartition("/")[2].partition("@")[0].replace("-", "_").lower()
+            if module.isidentifier():
+                yield f"{module}.__all__"
+        elif isinstance(item, Mapping | list | tuple):
+            yield from _plugin_names(item)
 
 
 def _locate(top: str, path: Sequence[str]) -> list[str]:

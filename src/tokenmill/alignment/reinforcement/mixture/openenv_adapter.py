@@ -105,17 +105,23 @@ class OpenEnvAdapter(LibraryAdapter):
         """As ``LibraryAdapter.open``."""
         schema = self._read_action_schema()
         session_class = optional("openenv", "a server of OpenEnv", _EXTRA).GenericEnvClient
+        conversations: list[_Conversation] = []
 
         async def play(row: dict[str, Any], endpoint: AgentEndpoint) -> float:
             while True:
                 # The episode's own time limit applies, and not the client's.
                 async with session_class(base_url=self.url, message_timeout_s=None) as session:
                     if (first := await self._reset(session, row[NUMBER_COLUMN])) is not None:
-                        return await _Conversation(self, schema, session).play(first, client, endpoint)
+                        conversations.append(_Conversation(self, schema, session))
+                        return await conversations[-1].play(first, client, endpoint)
                 await asyncio.sleep(_RETRY_SECONDS)
 
         async with open_client(_EXTRA) as client:
             yield play
+        if invalid := [action for each in conversations for action in each.invalid_actions]:
+            _log.warning(
+                "%s has refused %d actions as invalid, such as %.200r", self.label, len(invalid), invalid[0]
+            )
 
     async def _reset(self, session: Any, seed: int) -> Any:
         """Return the first result of a session; None if the server has no room for it."""
@@ -154,6 +160,7 @@ class _Conversation:
         self._has_tools = schema.get("title") in _TOOL_ACTIONS
         self._reward = 0.0
         self._is_done = False
+        self.invalid_actions: list[Mapping[str, Any]] = []
 
     async def play(self, first: Any, client: Any, endpoint: AgentEndpoint) -> float:
         """Return the reward of an episode, given the result of its ``reset``."""
@@ -211,8 +218,11 @@ class _Conversation:
         try:
             result = await self._session.step(action)
         except RuntimeError as error:
-            if "VALIDATION_ERROR" not in str(error):
+            # The server cannot report the refusal of an action's own validator, and then ends the session.
+            self._is_done = "Unable to serialize unknown type: <class 'ValueError'>" in str(error)
+            if "VALIDATION_ERROR" not in str(error) and not self._is_done:
                 raise
+            self.invalid_actions.append(action)
             return "Error: the action does not fit its schema."
         self._reward += result.reward or 0.0
         self._is_done = result.done

@@ -2,7 +2,14 @@
 
 import asyncio
 import contextlib
+import functools
+import inspect
+import json
+import logging
+import re
+import sys
 from collections.abc import AsyncIterator, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -13,14 +20,19 @@ from tokenmill.alignment.reinforcement.mixture.members import (
     hash_task,
 )
 from tokenmill.alignment.reinforcement.mixture.policy_client import ask_policy, open_client
+from tokenmill.alignment.reinforcement.mixture.reasoning_gym_process import (
+    EXTRA,
+    DatasetProcess,
+    import_library,
+)
 from tokenmill.alignment.reinforcement.multi_turn.agents import AgentEndpoint, AgentFunction
 from tokenmill.errors import ConfigError
-from tokenmill.native import optional
-from tokenmill.values import check_range, unknown
+from tokenmill.values import check_range, plain, unknown
 
 __all__: list[str] = []
 
-_EXTRA = "reasoning-gym"
+_RUNS_CODE = re.compile(r"(?<![\w.])(eval|exec)\(|\b(parse_expr|sympify)\(")
+_log = logging.getLogger("tokenmill.alignment")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,6 +51,8 @@ class ReasoningGymAdapter(LibraryAdapter):
     system_prompt: str = "default"
     """Name of one of the library's system prompts, which ask for the answer in ``<answer>`` tags. Empty:
     there is none, and the whole reply is the answer."""
+    allow_code: bool = False
+    """Accept a data set whose verifier may evaluate the answer as Python, with the job's permissions."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -55,29 +69,38 @@ class ReasoningGymAdapter(LibraryAdapter):
 
     def check(self) -> None:
         """As ``LibraryAdapter.check``."""
-        self._create_dataset()
-        prompts = _import("utils").SYSTEM_PROMPTS
-        if self.system_prompt and self.system_prompt not in prompts:
-            raise unknown("system prompt", self.system_prompt, prompts, f"environment {self.label}")
-
-    def _create_dataset(self) -> Any:
-        factory = _import("factory")
+        factory, where = import_library("factory"), f"environment {self.label}"
         if self.dataset not in factory.DATASETS:
-            raise unknown("data set", self.dataset, sorted(factory.DATASETS), f"environment {self.label}")
+            raise unknown("data set", self.dataset, sorted(factory.DATASETS), where)
+        _, config_class = factory.DATASETS[self.dataset]
         try:
-            return factory.create_dataset(self.dataset, seed=self.seed, size=self.num_tasks, **self.options)
+            dataset = factory.create_dataset(**self._arguments())
         except (AssertionError, TypeError, ValueError) as error:
-            known = factory.DATASETS[self.dataset][1].__dataclass_fields__.keys() - {"seed", "size"}
+            known = config_class.__dataclass_fields__.keys() - {"seed", "size"}
             raise self._refuse_options(error, f"its options are {', '.join(sorted(known))}") from error
+        prompts = import_library("utils").SYSTEM_PROMPTS
+        if self.system_prompt and self.system_prompt not in prompts:
+            raise unknown("system prompt", self.system_prompt, prompts, where)
+        if not self.allow_code and _may_run_code(dataset):
+            raise ConfigError(
+                f"the verifier of {self.dataset} may run the model's answers as Python, without a sandbox",
+                where=where,
+                fix="if this job may run any code, as in a container, add allow_code: true",
+            )
+
+    def _arguments(self) -> dict[str, Any]:
+        return {"name": self.dataset, "seed": self.seed, "size": self.num_tasks, **plain(self.options)}
 
     def list_tasks(self) -> Iterator[dict[str, Any]]:
         """As ``LibraryAdapter.list_tasks``."""
-        dataset = self._create_dataset()
         opening = []
         if self.system_prompt:
-            opening = [{"role": "system", "content": _import("utils").SYSTEM_PROMPTS[self.system_prompt]}]
+            opening = [
+                {"role": "system", "content": import_library("utils").SYSTEM_PROMPTS[self.system_prompt]}
+            ]
+        process = _find_process(json.dumps(self._arguments()))
         for number in range(self.num_tasks):
-            entry = dataset[number]
+            entry = process.ask({"number": number})
             yield {
                 "prompt": [*opening, {"role": "user", "content": entry["question"]}],
                 "answer": entry["answer"] or "",
@@ -87,22 +110,46 @@ class ReasoningGymAdapter(LibraryAdapter):
     @contextlib.asynccontextmanager
     async def open(self) -> AsyncIterator[AgentFunction]:
         """As ``LibraryAdapter.open``."""
-        dataset = self._create_dataset()
-        # Some generators seed the module random, or keep state in their data set.
-        generating = asyncio.Lock()
+        process = _find_process(json.dumps(self._arguments()))
+        extract_answer = import_library("utils").extract_answer
+        errors: list[str] = []
+
+        async def ask(**request: Any) -> dict[str, Any]:
+            return await asyncio.wrap_future(thread.submit(process.ask, request))
 
         async def play(row: dict[str, Any], endpoint: AgentEndpoint) -> float:
-            # The entry is made again, since JSON would change the types in its metadata.
-            async with generating:
-                entry = await asyncio.to_thread(dataset.__getitem__, row[NUMBER_COLUMN])
+            # The entry is generated again, since JSON would change the types in its metadata.
+            entry = await ask(number=row[NUMBER_COLUMN])
             self._check_same_task(row, hash_task(entry["question"]))
             reply = (await ask_policy(client, endpoint, row["prompt"]))["content"] or ""
-            answer = _import("utils").extract_answer(reply) if self.system_prompt else reply.strip()
-            return float(await asyncio.to_thread(dataset.score_answer, answer, entry))
+            answer = extract_answer(reply) if self.system_prompt else reply.strip()
+            result = await ask(number=row[NUMBER_COLUMN], answer=answer)
+            if "error" in result:
+                errors.append(f"{result['error']} for {answer!r:.80}")
+            return float(result["score"])
 
-        async with open_client(_EXTRA) as client:
-            yield play
+        thread = ThreadPoolExecutor(1)
+        try:
+            async with open_client(EXTRA) as client:
+                yield play
+        finally:
+            thread.shutdown(wait=False, cancel_futures=True)
+        if errors:
+            _log.warning(
+                "the verifier of %s has failed for %d answers, which earn 0: %s",
+                self.label,
+                len(errors),
+                errors[0],
+            )
 
 
-def _import(module: str) -> Any:
-    return optional(f"reasoning_gym.{module}", "an environment of reasoning-gym", _EXTRA)
+@functools.cache
+def _find_process(arguments: str) -> DatasetProcess:
+    """Return the process of a data set. It outlasts a batch, since the library takes seconds to import."""
+    return DatasetProcess(json.loads(arguments))
+
+
+def _may_run_code(dataset: Any) -> bool:
+    """Return whether the module of a data set, or of a part of a composite one, evaluates any text."""
+    parts = [dataset, *getattr(dataset, "datasets", {}).values()]
+    return any(_RUNS_CODE.search(inspect.getsource(sys.modules[type(each).__module__])) for each in parts)

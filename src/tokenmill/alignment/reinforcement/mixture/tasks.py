@@ -95,7 +95,9 @@ def run(config: EnvironmentTasksConfig, task: Task) -> None:
         lines[row[NAME_COLUMN]].append(storage.dump_json(row))
     for name, own in lines.items():
         if not own:
-            fix = f"write {name} into the column {NAME_COLUMN} of its rows" * (name in config.custom_names)
+            fix = ""
+            if name in config.custom_names:
+                fix = f"write {name} into the column {NAME_COLUMN} of its rows"
             raise InputError(f"the environment {name} has no tasks", fix=fix)
     counts = count_rows([len(own) for own in lines.values()], [each.weight for each in config.environments])
     mixed = [

@@ -6,9 +6,12 @@ model a shell, and asks a hosted judge. Here none of that happens unless ``optio
 
 import contextlib
 import copy
+import functools
 import json
+import logging
 import re
 import shutil
+import urllib.request
 from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -30,6 +33,7 @@ __all__: list[str] = []
 _ENDLESS_TASKS = 2000
 _NO_VARIABLE = "TOKENMILL_HAS_NO_KEY_HERE"
 """verifiers reads a key only from a variable, and would send that of its maker's service by default."""
+_log = logging.getLogger("tokenmill.alignment")
 _loaded: dict[str, tuple[Any, list[Any]]] = {}
 
 
@@ -80,15 +84,16 @@ class VerifiersAdapter(LibraryAdapter):
             harness = given.agent_harnesses()[role]
             if agent.harness is None and harness.id == "bash":
                 own["harness"] = {"id": "null"}
-            elif "runtime" not in own and _import("utils.loaders").harness_class(harness.id).EXECUTES_CODE:
+                _note_null_harness(self.label, role)
+            elif not _names_runtime(own) and _import("utils.loaders").harness_class(harness.id).EXECUTES_CODE:
                 raise ConfigError(
                     f"the harness {harness.id} runs the model's commands, so its runtime must be named",
                     where=f"environment {self.label}, options.{role}.runtime",
                     fix=f"options: {{{role}: {{runtime: {{type: apptainer}}}}}}, or docker; "
                     "subprocess isolates nothing",
                 )
-            if "runtime" not in own and not _import("runtimes").runtime_is_local(agent.runtime):
-                own["runtime"] = {"type": "subprocess"}
+            if not _names_runtime(own) and not _import("runtimes").runtime_is_local(agent.runtime):
+                own["runtime"] = {**(own.get("runtime") or {}), "type": "subprocess"}
         config = self._resolve(options)
         self._find_policy_role(config)
         self._refuse_hosted_defaults(config, options, "options")
@@ -122,7 +127,9 @@ class VerifiersAdapter(LibraryAdapter):
                 self._refuse_hosted_defaults(each, own, f"{place}.{number}")
         elif isinstance(value, optional("pydantic", "an environment of verifiers", "verifiers").BaseModel):
             for name, each in value:
-                is_default_runtime = name == "runtime" and name not in written_keys and hasattr(each, "type")
+                is_default_runtime = (
+                    name == "runtime" and not _names_runtime(written_keys) and hasattr(each, "type")
+                )
                 if is_default_runtime and not _import("runtimes").runtime_is_local(each):
                     raise self._refuse_service(f"{place}.runtime.type", each.type)
                 self._refuse_hosted_defaults(each, written_keys.get(name), f"{place}.{name}")
@@ -137,7 +144,8 @@ class VerifiersAdapter(LibraryAdapter):
 
     def list_tasks(self) -> Iterator[dict[str, Any]]:
         """As ``LibraryAdapter.list_tasks``."""
-        _, tasks = self._load_tasks()
+        environment, tasks = self._load_tasks()
+        _check_machine(environment.config)
         for number, task in enumerate(tasks):
             # Without a prompt, the environment opens the conversation.
             messages = [
@@ -163,13 +171,15 @@ class VerifiersAdapter(LibraryAdapter):
         """As ``LibraryAdapter.open``."""
         environment, tasks = self._load_tasks()
         role = self._find_policy_role(environment.config)
-        _check_uv(environment.config)
+        _check_machine(environment.config)
 
         async def play(row: dict[str, Any], endpoint: AgentEndpoint) -> dict[str, float]:
             number = row[NUMBER_COLUMN]
             self._check_same_task(row, _hash(tasks[number]) if number < len(tasks) else "")
+            # verifiers keeps a client for each key until the batch ends, which must hold no socket.
+            headers = {KEY_HEADER: endpoint.api_key, "Connection": "close"}
             client = _import("configs.client").EvalClientConfig(
-                base_url=endpoint.base_url, api_key_var=_NO_VARIABLE, headers={KEY_HEADER: endpoint.api_key}
+                base_url=endpoint.base_url, api_key_var=_NO_VARIABLE, headers=headers
             )
             context = _import("clients").ModelContext(model=endpoint.model, client=client)
             [slot] = environment.slots(tasks[number])
@@ -187,13 +197,33 @@ def _list_roles(config: Any) -> dict[str, Any]:
     return dict(_import("configs.agent").agent_config_fields(config))
 
 
+def _names_runtime(options: Mapping[str, Any]) -> bool:
+    """Return whether options choose a runtime; verifiers applies those without a type to its cloud's."""
+    runtime = options.get("runtime")
+    return isinstance(runtime, Mapping) and "type" in runtime
+
+
+@functools.cache
+def _note_null_harness(label: str, role: str) -> None:
+    _log.warning(
+        "environment %s: the model gets no shell, since no harness is named. To say so, or to give it one, "
+        "set options.%s.harness.id to 'null' or bash",
+        *(label, role),
+    )
+
+
 def _hash(task: Any) -> str:
-    """Return the key of a task without its place, so that copies of it are held out together."""
-    return hash_task(task.with_data(idx=None).key)
+    """Return the key of a task without its place and its names, so that copies are held out together."""
+    return hash_task(task.with_data(idx=None, id=None, name=None).key)
 
 
-def _check_uv(config: Any) -> None:
-    """Refuse to start a harness without uv, which verifiers would install in the user's home."""
+def _check_machine(config: Any) -> None:
+    """Refuse a proxy for loopback, and a missing uv, which verifiers would install in the user's home."""
+    if urllib.request.getproxies().keys() & {"http", "all"} and not urllib.request.proxy_bypass("127.0.0.1"):
+        raise ConfigError(
+            "verifiers would send its requests for the policy to this site's proxy",
+            fix="export no_proxy=127.0.0.1,localhost,$no_proxy",
+        )
     built_in, harnesses = _import("utils.loaders").builtin_harness_ids(), config.agent_harnesses()
     is_needed = any(
         agent.runtime.type == "subprocess" and harnesses[role].id in built_in

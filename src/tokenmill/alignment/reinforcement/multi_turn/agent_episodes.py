@@ -161,8 +161,8 @@ class AgentEpisode:
         self._num_open += 1
         try:
             yield
+            self._answered = time.monotonic()  # not after a refusal, which an agent may repeat for ever
         finally:
-            self._answered = time.monotonic()
             self._num_open -= 1
 
     def begin(self, body: ChatRequest) -> OpenCall:

@@ -7,7 +7,6 @@ run in one thread, and all coroutines of the process on one event loop that neve
 import asyncio
 import contextlib
 import ctypes
-import functools
 import inspect
 import queue
 import sys
@@ -20,13 +19,17 @@ from contextlib import AbstractAsyncContextManager
 from types import FrameType
 from typing import Any, Self, TypeVar
 
+from tokenmill.errors import TrainingError
+from tokenmill.evaluation.grading.rewards import find_event_loop
+
 __all__: list[str] = []
 
 _POLL_SECONDS = 0.2
 _GRACE_SECONDS = 1.0
 """Time that an interrupted call gets for its ``finally`` blocks."""
+_OPEN_SECONDS = 1800
+"""An environment may download its data."""
 _CLOSE_SECONDS = 120
-_LOOP_LOCK = threading.Lock()
 _Value = TypeVar("_Value")
 _Call = tuple[Callable[[], Any], Future[Any]]
 
@@ -51,24 +54,15 @@ class _Interrupt(BaseException):
     """Ends a call that has taken too long."""
 
 
-@functools.cache
-def _start_loop() -> asyncio.AbstractEventLoop:
-    loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, name="episodes-loop", daemon=True).start()
-    return loop
-
-
 def _start(coroutine: Coroutine[Any, Any, None]) -> Future[None]:
-    with _LOOP_LOCK:
-        loop = _start_loop()
-    return asyncio.run_coroutine_threadsafe(coroutine, loop)
+    return asyncio.run_coroutine_threadsafe(coroutine, find_event_loop())
 
 
 @contextlib.contextmanager
-def holding(manager: AbstractAsyncContextManager[_Value]) -> Iterator[_Value]:
+def holding(manager: AbstractAsyncContextManager[_Value], name: str) -> Iterator[_Value]:
     """Keep an asynchronous context open on the episodes' event loop.
 
-    One task enters and leaves it, which the cancel scopes of libraries require.
+    One task enters and leaves it, which the cancel scopes of libraries require. ``name`` is for errors.
     """
     entered: Future[_Value] = Future()
     released: Future[None] = Future()
@@ -82,14 +76,16 @@ def holding(manager: AbstractAsyncContextManager[_Value]) -> Iterator[_Value]:
     _start(_complete(hold(), left))
     try:
         either: list[Future[Any]] = [entered, left]
-        wait(either, return_when=FIRST_COMPLETED)
+        if not wait(either, _OPEN_SECONDS, FIRST_COMPLETED).done:
+            raise TrainingError(f"{name} hangs while it starts", got=f"no result within {_OPEN_SECONDS} s")
         if not entered.done():
             left.result()
         yield entered.result()
     finally:
         released.set_result(None)
-        if entered.done():
-            left.result(_CLOSE_SECONDS)
+        if entered.done() and not wait([left], _CLOSE_SECONDS).done:
+            raise TrainingError(f"{name} hangs while it ends", got=f"no result within {_CLOSE_SECONDS} s")
+    left.result()
 
 
 class Caller:

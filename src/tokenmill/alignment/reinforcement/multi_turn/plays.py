@@ -2,8 +2,10 @@
 
 import contextlib
 import functools
+import logging
 import random
 import threading
+from collections.abc import Sequence
 
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
 from tokenmill.alignment.reinforcement.mixture.kinds import Member
@@ -17,6 +19,8 @@ from tokenmill.alignment.reinforcement.multi_turn.trajectories import Row, Traje
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
+
+_log = logging.getLogger("tokenmill.alignment")
 
 
 class PlayBuilder:
@@ -42,6 +46,7 @@ class PlayBuilder:
         self._stack = stack
         self._setups: dict[str, AgentSetup | ToolSetup] = {}
         self._running: dict[str, AgentEpisode] = {}
+        self._tool_slots = threading.Semaphore(config.num_threads)
 
     def build(self, name: str, row: Row, seed: str, max_tokens: int) -> Play:
         """Return an episode; the arguments are those of ``AgentEpisode`` and ``ToolEpisode``."""
@@ -50,10 +55,13 @@ class PlayBuilder:
         if label not in self._setups:
             self._setups[label] = self._open(member)
         setup = self._setups[label]
+        names = [name, *(f"{name}/retry {number}" for number in range(self._config.num_retries))]
+        tries: list[Play]
         if isinstance(setup, AgentSetup):
-            play = AgentEpisode(setup, name, row, max_tokens).play
+            tries = [AgentEpisode(setup, each, row, max_tokens).play for each in names]
         else:
-            play = ToolEpisode(setup, name, row, seed).play
+            tries = [ToolEpisode(setup, each, row, seed).play for each in names]
+        play = functools.partial(_play_until_sound, tries)
         return functools.partial(_play_named, play, label) if member else play
 
     def _open(self, member: Member | None) -> AgentSetup | ToolSetup:
@@ -66,14 +74,13 @@ class PlayBuilder:
             return self._open_tools(config.with_tools_of(member))
         if isinstance(member, CustomAgent):
             return self._serve(load_agent(member.function, "environment.mixture"))
-        function = self._stack.enter_context(holding(member.open()))
+        function = self._stack.enter_context(holding(member.open(), f"the environment {member.label}"))
         return self._serve(Agent(member.label, function, threading.Semaphore(member.max_concurrent_episodes)))
 
     def _open_tools(self, config: EnvironmentConfig) -> ToolSetup:
         if config.is_lockstep:  # its episodes seed the module
             self._stack.callback(random.setstate, random.getstate())
-        slots = threading.Semaphore(config.num_threads)
-        return ToolSetup(config, self._tokenizer, config.schemas(), self._max_new_tokens, slots)
+        return ToolSetup(config, self._tokenizer, config.schemas(), self._max_new_tokens, self._tool_slots)
 
     def _serve(self, agent: Agent) -> AgentSetup:
         return AgentSetup(
@@ -85,6 +92,19 @@ class PlayBuilder:
         from tokenmill.alignment.reinforcement.multi_turn.agent_server import serve_agents
 
         return self._stack.enter_context(serve_agents(self._running))
+
+
+def _play_until_sound(tries: Sequence[Play], policy: PolicyHandle) -> Trajectory:
+    """Return the first try that does not fail, or the last; earlier ones are counted among its problems."""
+    trajectory = tries[0](policy)
+    for count, play in enumerate(tries[1:], 1):
+        failure = trajectory.episode.failure
+        if not failure or policy.is_closed:
+            break
+        _log.info("an episode is played again, since %s: %s", failure["what"], failure["got"])
+        trajectory = play(policy)
+        trajectory.episode.problems += ["episode_retried"] * count
+    return trajectory
 
 
 def _play_named(play: Play, label: str, policy: PolicyHandle) -> Trajectory:

@@ -78,6 +78,7 @@ class ToolEpisode:
         self._sequence = TokenSequence()
         self._episode = Episode(prompt=read_prompt(row))
         self._num_turns = 0
+        self._random_state: tuple[Any, ...] | None = None
 
     def play(self, policy: PolicyHandle) -> Trajectory:
         """Run the episode.
@@ -114,8 +115,8 @@ class ToolEpisode:
             _log.warning("%s.close has failed: %r", self._config.factory, error)
 
     def _seed_random(self, seed: str) -> None:
-        if self._config.is_lockstep:
-            random.seed(seed)
+        if self._config.num_threads == 1:
+            self._random_state = random.Random(seed).getstate()
 
     def _begin(self) -> None:
         row, config = self._row, self._config
@@ -245,4 +246,11 @@ class ToolEpisode:
         with self._setup.slots:
             if self._policy.is_closed:
                 raise AbortedError
-            return self._caller.call(function)
+            if self._random_state is None:
+                return self._caller.call(function)
+            # Beside agents, other episodes run between two calls of this one.
+            random.setstate(self._random_state)
+            try:
+                return self._caller.call(function)
+            finally:
+                self._random_state = random.getstate()

@@ -15,6 +15,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+import numpy as np
+
 from tokenmill.alignment.examples import Answer, Example, JoinedAnswer
 from tokenmill.alignment.reinforcement.multi_turn.calls import CallTimeoutError
 from tokenmill.custom import find_user_line
@@ -69,7 +71,9 @@ class Episode:
         given = value if isinstance(value, Mapping) else {"": value}
         known = {name: each for name, each in given.items() if each is not None}
         for name, each in known.items():
-            if not (isinstance(name, str) and isinstance(each, numbers.Real) and math.isfinite(each)):
+            if not (
+                isinstance(name, str) and isinstance(each, numbers.Real | np.bool_) and math.isfinite(each)
+            ):
                 raise TrainingError(
                     "a reward is not a number",
                     where=where,
