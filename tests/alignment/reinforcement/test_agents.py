@@ -228,8 +228,12 @@ def test_the_stock_client_streams_a_call(play):
     async def agent(row, endpoint):
         async with openai.AsyncOpenAI(base_url=endpoint.base_url, api_key=endpoint.api_key) as client:
             options = {"model": endpoint.model, "tools": [UP]}
-            async with client.chat.completions.stream(messages=[user("go")], **options) as stream:
-                reply = (await stream.get_final_completion()).choices[0].message
+            state = openai.lib.streaming.chat.ChatCompletionStreamState()
+            async for chunk in await client.chat.completions.create(
+                messages=[user("go")], stream=True, **options
+            ):
+                state.handle_chunk(chunk)
+            reply = state.get_final_completion().choices[0].message
             result = {"role": "tool", "tool_call_id": reply.tool_calls[0].id, "content": "3"}
             response = await client.chat.completions.create(messages=[user("go"), reply, result], **options)
         return float(response.choices[0].message.content)
