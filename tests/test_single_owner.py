@@ -57,6 +57,7 @@ def test_no_module_decides_by_the_words_of_our_own_messages() -> None:
     """Rewording a message must not change behaviour. Other programs often give us nothing but words."""
     whose_words = {
         "compat/urllib_proxy.py": "Python",
+        "alignment/reinforcement/mixture/openenv_adapter.py": "a server of OpenEnv",
         "data/formats/columns.py": "pyarrow",
         "data/formats/csv.py": "Python",
         "data/guard.py": "Python and torch",

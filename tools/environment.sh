@@ -33,6 +33,8 @@ case "$*" in
 '--versions newest' | '--versions lowest') versions=$2 venv=.cache/versions/$2 log=.cache/versions/$2.log ;;
 *) fail "unknown: $*; it takes --all, --versions newest, --versions lowest, or nothing" ;;
 esac
+# These libraries need later releases of numpy, fastapi and uvicorn than tokenmill's lowest.
+if [ "$part" = all ] && [ "$versions" != lowest ]; then extras=verifiers,openenv,reasoning-gym,$extras; fi
 if [ "$versions" != pinned ] && [ -z "${PYTHON:-}" ] && [ -x "$venv/bin/python" ]; then
     python=$venv/bin/python # the interpreter that was chosen last
 fi

@@ -40,7 +40,6 @@ jobs:
       num_minibatches: 2
       max_new_tokens: 512  # of one reply
       beta: 0.0
-      clip_high: 0.28
       learning_rate: 1.0e-6
     layout: gang
     resources: {tasks: 1, memory_bytes: 6_000_000_000}

@@ -31,6 +31,7 @@ from tokenmill.alignment.reinforcement.environments import EnvironmentConfig, ma
 from tokenmill.alignment.reinforcement.rewards import Rewards, check_rewards, samples_of
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, sample, with_answers
 from tokenmill.alignment.session import Session, open_session
+from tokenmill.alignment.verdict.scores import identify_task
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import InputError
 from tokenmill.evaluation.uncertainty import t_critical_value
@@ -111,9 +112,19 @@ def run(config: ComparisonConfig, task: Task) -> None:
         file.writelines(
             storage.dump_json({"model": name, **each}) for name in samples for each in samples[name]
         )
-    columns = ["model", "reward", "win rate %", "by seed", "KL", "tokens", "seconds", "GB", "prompts"]
-    task.report.table("Comparison, with 95 % intervals", columns=columns, rows=[_cells(row) for row in rows])
-    _report_terms(task, rows)
+    if config.models:
+        columns = ["model", "reward", "win rate %", "by seed", "KL", "tokens", "seconds", "GB", "prompts"]
+        task.report.table(
+            "Comparison, with 95 % intervals", columns=columns, rows=[_cells(row) for row in rows]
+        )
+        _report_terms(task, rows)
+    else:
+        [row] = rows
+        cells = [_format_interval(row["reward"]), f"{row['length']:.0f}", str(row["num_prompts"])]
+        task.report.table(
+            "Reward, with its 95 % interval", columns=["reward", "tokens", "prompts"], rows=[cells]
+        )
+        _report_terms(task, [row | {"model": "mean"}])
 
 
 def _report_terms(task: Task, rows: Sequence[Mapping[str, Any]]) -> None:
@@ -136,7 +147,7 @@ def _format_interval(interval: Mapping[str, float]) -> str:
 
 def _identity(prompt: Example, config: ComparisonConfig) -> object:
     """Key of a prompt; an environment may make the question of any column."""
-    return prompt.line() if config.environment else tuple(prompt.prompt)
+    return identify_task(prompt) if config.environment else tuple(prompt.prompt)
 
 
 class _Scorer:

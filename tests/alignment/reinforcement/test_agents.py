@@ -228,7 +228,7 @@ def test_the_stock_client_streams_a_call(play):
     async def agent(row, endpoint):
         async with openai.AsyncOpenAI(base_url=endpoint.base_url, api_key=endpoint.api_key) as client:
             options = {"model": endpoint.model, "tools": [UP]}
-            state = openai.lib.streaming.chat.ChatCompletionStreamState()
+            state = pytest.importorskip("openai.lib.streaming.chat").ChatCompletionStreamState()
             async for chunk in await client.chat.completions.create(
                 messages=[user("go")], stream=True, **options
             ):

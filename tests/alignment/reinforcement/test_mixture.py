@@ -14,11 +14,12 @@ from lib.alignment_jobs import CALL, run_job, write_model, write_rows
 
 import tokenmill
 from tokenmill import config
-from tokenmill.alignment.examples import Answer
+from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.reinforcement.diagnosis import check_groups
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
 from tokenmill.alignment.reinforcement.episodes import Episodes, episodes_of
 from tokenmill.alignment.reinforcement.mixture.reasoning_gym_process import DatasetProcess
+from tokenmill.alignment.verdict.scores import number_questions
 from tokenmill.errors import ConfigError, InputError, TrainingError
 from tokenmill.executors.frozen.modules import _dotted_names
 from tokenmill.parallel.collectives import alone
@@ -153,7 +154,7 @@ def test_an_openenv_game_in_text(games, play):
         assert episode.reward == 0.5
         with pytest.raises(TrainingError, match="the game has crashed"):
             play(member, "crash")
-        with pytest.raises(TrainingError, match=r"no field 'text'(.|\n)*message"):
+        with pytest.raises(ConfigError, match=r"'text'(.|\n)*message"):
             play(member | {"observation_key": "text"})
     with pytest.raises(TrainingError, match="no server of OpenEnv answers"):
         play(member)
@@ -313,6 +314,11 @@ def test_a_mixture_that_cannot_work_is_refused(members, problems, words, list_ro
         list_rows(*members, problems=problems)
 
 
+def test_copies_of_a_task_count_once_in_intervals():
+    rows = [{"environment": "a", "task_key": key, "task_number": n} for n, key in enumerate("xyx")]
+    assert number_questions([Example([1, 2], (), row) for row in rows], by_row=True) == [0, 1, 0]
+
+
 def test_rows_that_are_no_tasks_are_refused():
     with pytest.raises(InputError, match="use the recipe environments"):
         build(AGENT).find_member({"prompt": "Go.", "environment": "agent_programs"})
@@ -353,5 +359,7 @@ def test_the_agent_of_the_manual_trains_beside_tools_and_is_evaluated(tmp_path, 
     [compared] = (tmp_path / "run/latest/compare/comparison").glob("table*")
     [scored] = (tmp_path / "score/latest/score/comparison").glob("table*")
     [alone_row], [start, _] = json.loads(scored.read_text()), json.loads(compared.read_text())
+    index = json.loads((tmp_path / "run/latest/policy/checkpoint/index.json").read_text())
+    assert index["extra"]["tuning"]["options"]["environments"] == "guessing (weight 1), Ladder (weight 1)"
     assert terms <= start["terms"].keys()
     assert alone_row["num_prompts"] == start["num_prompts"]

@@ -6,6 +6,7 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 
 from tokenmill.alignment.examples import Example
+from tokenmill.alignment.reinforcement.mixture.members import KEY_COLUMN, NAME_COLUMN
 from tokenmill.evaluation.uncertainty import t_critical_value
 
 __all__: list[str] = []
@@ -135,14 +136,21 @@ def has_question(example: Example) -> bool:
     return len(example.prompt) > 1
 
 
+def identify_task(example: Example) -> Hashable:
+    """Return a value that copies of an environment's task share; any column may be a part of the task."""
+    if KEY_COLUMN in example.columns:
+        return str(example.columns.get(NAME_COLUMN)), str(example.columns[KEY_COLUMN])
+    return example.line()
+
+
 def number_questions(examples: Sequence[Example], *, by_row: bool = False) -> list[int]:
     """Return for each example the place of the first one with its prompt; a plain text gets its own.
 
-    With ``by_row`` all columns must be equal, since an environment may make its task of any of them.
+    With ``by_row``, examples are equal as ``identify_task`` says.
     """
     firsts: dict[Hashable, int] = {}
     if by_row:
-        return [firsts.setdefault(example.line(), place) for place, example in enumerate(examples)]
+        return [firsts.setdefault(identify_task(example), place) for place, example in enumerate(examples)]
     return [
         firsts.setdefault(tuple(example.prompt) if has_question(example) else place, place)
         for place, example in enumerate(examples)

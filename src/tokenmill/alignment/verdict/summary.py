@@ -55,6 +55,10 @@ def _list_options(subject: Subject, evidence: TuningEvidence) -> dict[str, Any]:
         options["num_epochs"] = config.num_epochs
     if config.keep_best:
         options["best_step"] = evidence.result_step
+    if isinstance(loss_type := getattr(config, "loss_type", None), str):
+        options["loss_type"] = loss_type
+    if mixture := getattr(getattr(config, "environment", None), "mixture", ()):
+        options["environments"] = ", ".join(f"{each.label} (weight {each.weight:g})" for each in mixture)
     if config.lora:
         options |= {"lora.rank": config.lora.rank, "lora.alpha": config.lora.alpha, "nf4": config.nf4}
     return options

@@ -23,9 +23,10 @@ from tokenmill.alignment.reinforcement.mixture.members import (
 )
 from tokenmill.alignment.reinforcement.mixture.policy_client import ask_policy, open_client
 from tokenmill.alignment.reinforcement.multi_turn.agents import AgentEndpoint, AgentFunction
+from tokenmill.alignment.reinforcement.multi_turn.calls import Caller
 from tokenmill.errors import ConfigError, ContextLengthError, TrainingError
 from tokenmill.native import optional
-from tokenmill.values import check_range
+from tokenmill.values import check_range, unknown
 
 __all__: list[str] = []
 
@@ -34,6 +35,7 @@ _TOOL_ACTIONS = ("Action", "CallToolAction", "ListToolsAction")
 """Titles of the action's schema on servers that take calls of MCP tools."""
 _FENCED = re.compile(r"```\w*\n(.*?)```", re.DOTALL)
 _SCHEMA_SECONDS = 30
+_TRIAL_SECONDS = 600
 _RETRY_SECONDS = 0.2
 _log = logging.getLogger("tokenmill.alignment")
 Message = dict[str, Any]
@@ -81,8 +83,25 @@ class OpenEnvAdapter(LibraryAdapter):
     def list_tasks(self) -> Iterator[dict[str, Any]]:
         """As ``LibraryAdapter.list_tasks``. It tries the server, so that no training waits for it in vain."""
         self._read_action_schema()
+        with Caller(_TRIAL_SECONDS) as caller:
+            first = caller.call(self._try_reset)
+        if first is not None:
+            _describe(first.observation, self.observation_key)
         for number in range(self.num_tasks):
             yield {"prompt": f"Task {number} of {self.label}", KEY_COLUMN: hash_task([self.label, number])}
+
+    async def _try_reset(self) -> Any:
+        try:
+            async with self._connect() as session:
+                return await self._reset(session, 0)
+        except Exception as error:
+            raise self._refuse_options(error, "see the server's log, and the option reset") from error
+
+    def _connect(self) -> Any:
+        # The episode's own time limit applies, and not the client's.
+        return optional("openenv", "a server of OpenEnv", _EXTRA).GenericEnvClient(
+            base_url=self.url, message_timeout_s=None
+        )
 
     def _read_action_schema(self) -> dict[str, Any]:
         httpx = optional("httpx", "a server of OpenEnv", _EXTRA)
@@ -104,13 +123,12 @@ class OpenEnvAdapter(LibraryAdapter):
     async def open(self) -> AsyncIterator[AgentFunction]:
         """As ``LibraryAdapter.open``."""
         schema = self._read_action_schema()
-        session_class = optional("openenv", "a server of OpenEnv", _EXTRA).GenericEnvClient
+        self._connect()  # its imports take seconds, which must not count towards an episode's limit
         conversations: list[_Conversation] = []
 
         async def play(row: dict[str, Any], endpoint: AgentEndpoint) -> float:
             while True:
-                # The episode's own time limit applies, and not the client's.
-                async with session_class(base_url=self.url, message_timeout_s=None) as session:
+                async with self._connect() as session:
                     if (first := await self._reset(session, row[NUMBER_COLUMN])) is not None:
                         conversations.append(_Conversation(self, schema, session))
                         return await conversations[-1].play(first, client, endpoint)
@@ -183,7 +201,7 @@ class _Conversation:
         instructions = [self._options.system_prompt]
         if not self._has_tools and _find_text_field(self._schema) is None:
             instructions.append(f"Reply with one JSON object of this schema: {json.dumps(self._schema)}")
-        messages = [{"role": "user", "content": self._describe(first.observation)}]
+        messages = [{"role": "user", "content": _describe(first.observation, self._options.observation_key)}]
         if any(instructions):
             messages.insert(0, {"role": "system", "content": "\n\n".join(filter(None, instructions))})
         return messages
@@ -228,20 +246,17 @@ class _Conversation:
         self._is_done = result.done
         if self._has_tools:
             return _as_text(result.observation.get("error") or _find_tool_result(result.observation))
-        return self._describe(result.observation)
+        return _describe(result.observation, self._options.observation_key)
 
-    def _describe(self, observation: Mapping[str, Any]) -> str:
-        key = self._options.observation_key
-        if not key:
-            # Metadata is for the trainer, and may hold the solution.
-            return _as_text({name: value for name, value in observation.items() if name != "metadata"})
-        if key not in observation:
-            raise ConfigError(
-                f"an observation has no field {key!r}",
-                where="observation_key",
-                expected=", ".join(observation),
-            )
-        return _as_text(observation[key])
+
+def _describe(observation: Mapping[str, Any], key: str) -> str:
+    """Return the text that the policy reads; raises ConfigError if the observation lacks the key."""
+    if not key:
+        # Metadata is for the trainer, and may hold the solution.
+        return _as_text({name: value for name, value in observation.items() if name != "metadata"})
+    if key not in observation:
+        raise unknown("field of an observation", key, observation, "observation_key")
+    return _as_text(observation[key])
 
 
 def read_action(reply: str, schema: Mapping[str, Any]) -> dict[str, Any] | None:

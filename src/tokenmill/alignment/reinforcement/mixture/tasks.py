@@ -89,10 +89,12 @@ def run(config: EnvironmentTasksConfig, task: Task) -> None:
     """
     _check_environments(config, has_input=bool(task.inputs(_INPUT)))
     lines: dict[str, list[bytes]] = {each.label: [] for each in config.environments}
+    keys: dict[str, set[str]] = {name: set() for name in lines}
     for number, row in enumerate(_list_rows(config, task)):
         if number >= MAX_ROWS:
             raise _too_many(f"more than {number:,} tasks", "lower num_tasks")
         lines[row[NAME_COLUMN]].append(storage.dump_json(row))
+        keys[row[NAME_COLUMN]].add(str(row[KEY_COLUMN]))
     for name, own in lines.items():
         if not own:
             fix = ""
@@ -109,10 +111,12 @@ def run(config: EnvironmentTasksConfig, task: Task) -> None:
     with task.output("rows/tasks.jsonl") as file:
         file.writelines(mixed)
     table = [
-        [name, f"{len(own):,}", f"{count:,}", f"{100 * count / sum(counts):.1f}"]
-        for (name, own), count in zip(lines.items(), counts, strict=True)
+        [name, f"{len(keys[name]):,}", f"{count:,}", f"{100 * count / sum(counts):.1f}"]
+        for name, count in zip(lines, counts, strict=True)
     ]
-    task.report.table("Environments", columns=["environment", "tasks", "rows", "share %"], rows=table)
+    task.report.table(
+        "Environments", columns=["environment", "different tasks", "rows", "share %"], rows=table
+    )
 
 
 def count_rows(sizes: Sequence[int], weights: Sequence[float]) -> list[int]:
