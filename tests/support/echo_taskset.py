@@ -22,14 +22,22 @@ class EchoTask(vf.Task[EchoData]):
         return float(len(trace.last_reply) < 5)
 
 
+class NamedTask(EchoTask):
+    @property
+    def key(self):
+        return self.data.name
+
+
 class EchoConfig(vf.TasksetConfig):
     words: tuple[str, ...] = ("one", "two", "one")
+    has_own_keys: bool = False
 
 
 class EchoTaskset(vf.Taskset[EchoTask, EchoConfig]):
     def load(self):
-        for word in self.config.words:
-            yield EchoTask(EchoData(prompt=f"Say {word}.", word=word), self.config.task)
+        kind = NamedTask if self.config.has_own_keys else EchoTask
+        for number, word in enumerate(self.config.words):
+            yield kind(EchoData(prompt=f"Say {word}.", word=word, name=f"task {number}"), self.config.task)
 
 
 class EchoHarness(vf.Harness[vf.HarnessConfig]):

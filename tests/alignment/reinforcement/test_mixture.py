@@ -3,8 +3,11 @@
 import contextlib
 import itertools
 import json
+import time
 from collections import Counter
+from http.client import HTTPConnection
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import agent_programs
 import numpy as np
@@ -119,6 +122,13 @@ def test_a_generator_that_iterates_over_sets_gives_the_same_tasks_in_every_proce
     assert found[0] == found[1]
 
 
+def test_a_data_set_that_evaluates_only_its_own_problems_needs_no_permission():
+    pytest.importorskip("reasoning_gym")
+    [member] = build(SUMS | {"dataset": "basic_arithmetic"}).mixture
+    member.check()
+    assert not member.allow_code
+
+
 def test_a_task_that_has_changed_is_not_scored(play):
     pytest.importorskip("reasoning_gym")
     with pytest.raises(TrainingError, match="not the one that the run began with"):
@@ -191,6 +201,8 @@ def test_the_weighted_rewards_of_verifiers_are_terms(verifiers, play, list_rows)
     assert play(ECHO | {"options": {"taskset": {"words": ["three"]}}}, "three")[0].reward == 2.0
     first, second, third = (row["task_key"] for row in list_rows(ECHO))
     assert first == third != second
+    rows = list_rows(ECHO | {"options": {"taskset": {"has_own_keys": True}}})
+    assert len({row["task_key"] for row in rows}) == 3
     with pytest.raises(TrainingError, match="the reward has crashed"):
         play(ECHO, "crash")
 
@@ -279,13 +291,19 @@ def test_a_failed_episode_is_played_again_and_a_step_without_prompts_names_the_c
 
 def test_an_agent_that_repeats_a_refused_request_times_out(play_rows, monkeypatch):
     def stubborn(row, endpoint):
-        while True:
-            agent_programs.post(endpoint, [agent_programs.user("go")])
+        body = json.dumps({"model": endpoint.model, "messages": [agent_programs.user("go")]})
+        headers = {"Authorization": f"Bearer {endpoint.api_key}"}
+        # One connection, since an interrupt between the opening of one and its use would leak it.
+        with contextlib.closing(HTTPConnection(urlsplit(endpoint.base_url).netloc)) as connection:
+            while True:
+                connection.request("POST", "/v1/chat/completions", body, headers)
+                connection.getresponse().read()
+                time.sleep(0.05)
 
     monkeypatch.setattr(agent_programs, "custom", stubborn)
     member = {"kind": "agent", "function": "agent_programs.custom"}
     with pytest.raises(TrainingError, match="hangs"):
-        play_rows(build(member, max_requests=1, timeout_seconds=0.3), "agent_programs", 1)
+        play_rows(build(member, max_requests=1, timeout_seconds=1), "agent_programs", 1)
 
 
 def test_weights_are_the_shares_of_the_rows(list_rows):

@@ -23,7 +23,7 @@ from tokenmill.alignment.reinforcement.mixture.members import (
 )
 from tokenmill.alignment.reinforcement.mixture.policy_client import ask_policy, open_client
 from tokenmill.alignment.reinforcement.multi_turn.agents import AgentEndpoint, AgentFunction
-from tokenmill.alignment.reinforcement.multi_turn.calls import Caller
+from tokenmill.alignment.reinforcement.multi_turn.calls import Caller, CallTimeoutError
 from tokenmill.errors import ConfigError, ContextLengthError, TrainingError
 from tokenmill.native import optional
 from tokenmill.values import check_range, unknown
@@ -83,8 +83,16 @@ class OpenEnvAdapter(LibraryAdapter):
     def list_tasks(self) -> Iterator[dict[str, Any]]:
         """As ``LibraryAdapter.list_tasks``. It tries the server, so that no training waits for it in vain."""
         self._read_action_schema()
-        with Caller(_TRIAL_SECONDS) as caller:
-            first = caller.call(self._try_reset)
+        try:
+            with Caller(_TRIAL_SECONDS) as caller:
+                first = caller.call(self._try_reset)
+        except CallTimeoutError as error:
+            raise TrainingError(
+                "the server of OpenEnv hangs in reset",
+                where=f"environment {self.label}, {self.url}",
+                got=f"no result within {_TRIAL_SECONDS} s",
+                fix="see the server's log, and run the same command again",
+            ) from error
         if first is not None:
             _describe(first.observation, self.observation_key)
         for number in range(self.num_tasks):

@@ -28,6 +28,7 @@ __all__: list[str] = []
 
 EXTRA = "reasoning-gym"
 MAX_SCORING_SECONDS = 5
+MAX_GENERATING_SECONDS = 300
 _NUM_CACHED_ENTRIES = 256
 
 
@@ -61,11 +62,12 @@ class DatasetProcess:
                 return dict(json.loads(line))
             code = child.wait()
             self.close()
-        if code == -signal.SIGALRM:
+        if code == -signal.SIGALRM and "answer" in request:
             return {"score": 0.0, "error": f"no score within {MAX_SCORING_SECONDS} s"}
         raise TrainingError(
             f"the data set {self._arguments['name']} has failed on task {request['number']}",
-            got=f"exit code {code}; the job's log has its traceback",
+            expected=f"a problem within {MAX_GENERATING_SECONDS} s",
+            got=f"exit code {code}; the job's log has the traceback, if there is one",
         )
 
     def _start(self) -> subprocess.Popen[str]:
@@ -107,7 +109,10 @@ def _serve(arguments: Mapping[str, Any]) -> None:
     def generate(number: int) -> Any:
         random.seed(f"{arguments['seed']}/{number}")
         np.random.seed(random.getrandbits(32))
-        return dataset[number]
+        signal.alarm(MAX_GENERATING_SECONDS)
+        entry = dataset[number]
+        signal.alarm(0)
+        return entry
 
     for request in map(json.loads, requests):
         answer = _answer(dataset, generate(request["number"]), request)

@@ -213,8 +213,10 @@ def _note_null_harness(label: str, role: str) -> None:
 
 
 def _hash(task: Any) -> str:
-    """Return the key of a task without its place and its names, so that copies are held out together."""
-    return hash_task(task.with_data(idx=None, id=None, name=None).key)
+    """Return the key of a task without its place and its title, so that copies are held out together."""
+    if type(task).key is not _import("task").Task.key:  # its author knows best
+        return hash_task(task.key)
+    return hash_task(task.with_data(idx=None, name=None).key)
 
 
 def _check_machine(config: Any) -> None:

@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import logging
-import random
 import threading
 from collections.abc import Sequence
 
@@ -78,8 +77,6 @@ class PlayBuilder:
         return self._serve(Agent(member.label, function, threading.Semaphore(member.max_concurrent_episodes)))
 
     def _open_tools(self, config: EnvironmentConfig) -> ToolSetup:
-        if config.is_lockstep:  # its episodes seed the module
-            self._stack.callback(random.setstate, random.getstate())
         return ToolSetup(config, self._tokenizer, config.schemas(), self._max_new_tokens, self._tool_slots)
 
     def _serve(self, agent: Agent) -> AgentSetup:

@@ -109,7 +109,7 @@ class ToolEpisode:
     def _close(self) -> None:
         try:
             with self._setup.slots:
-                self._caller.call(self._environment.close)
+                self._call_seeded(self._environment.close)
         except Exception as error:  # the episode itself is sound
             self._episode.problems.append("close_error")
             _log.warning("%s.close has failed: %r", self._config.factory, error)
@@ -246,11 +246,16 @@ class ToolEpisode:
         with self._setup.slots:
             if self._policy.is_closed:
                 raise AbortedError
-            if self._random_state is None:
-                return self._caller.call(function)
-            # Beside agents, other episodes run between two calls of this one.
-            random.setstate(self._random_state)
-            try:
-                return self._caller.call(function)
-            finally:
-                self._random_state = random.getstate()
+            return self._call_seeded(function)
+
+    def _call_seeded(self, function: Callable[[], Any]) -> Any:
+        """Call with this episode's random numbers; other episodes and agents run between its calls."""
+        if self._random_state is None:
+            return self._caller.call(function)
+        outer = random.getstate()
+        random.setstate(self._random_state)
+        try:
+            return self._caller.call(function)
+        finally:
+            self._random_state = random.getstate()
+            random.setstate(outer)
