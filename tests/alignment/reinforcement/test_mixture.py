@@ -1,8 +1,10 @@
 """The environments of other libraries give their own rewards, and several share a run by their weights."""
 
+import asyncio
 import contextlib
 import itertools
 import json
+import random
 import time
 from collections import Counter
 from http.client import HTTPConnection
@@ -21,6 +23,7 @@ from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.reinforcement.diagnosis import check_groups
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
 from tokenmill.alignment.reinforcement.episodes import Episodes, episodes_of
+from tokenmill.alignment.reinforcement.mixture import openenv_adapter
 from tokenmill.alignment.reinforcement.mixture.reasoning_gym_process import DatasetProcess
 from tokenmill.alignment.verdict.scores import number_questions
 from tokenmill.errors import ConfigError, InputError, TrainingError
@@ -177,6 +180,16 @@ def test_episodes_wait_for_the_sessions_of_a_small_server(limit, games, play):
         assert [each.reward for each in play(member, *"0" * 6, num_samples=6)] == [1.0] * 6
 
 
+def test_a_server_that_hangs_in_reset_is_named(games, list_rows, monkeypatch):
+    monkeypatch.setattr(openenv_adapter, "_TRIAL_SECONDS", 0.5)
+    monkeypatch.setattr(openenv_adapter.OpenEnvAdapter, "_try_reset", lambda _: asyncio.Event().wait())
+    with (
+        games.serve_game("text", 1) as url,
+        pytest.raises(TrainingError, match=rf"hangs in reset(.|\n)*{url}"),
+    ):
+        list_rows({"kind": "openenv", "url": url})
+
+
 def test_an_invalid_action_is_the_mistake_of_the_policy(games, play):
     with games.serve_game("json", 1) as url:
         member = {"kind": "openenv", "url": url, "num_tasks": 1}
@@ -267,7 +280,9 @@ def play_rows(small):
 @pytest.mark.parametrize("members", [[TOOLS], [TOOLS, AGENT]])
 def test_the_episodes_of_a_prompt_draw_the_same_task_as_without_a_mixture(members, play_rows):
     [plain] = play_rows(EnvironmentConfig(factory=TOOLS["factory"]), "", 8)
+    before = random.getstate()
     [mixed] = play_rows(build(*members), "Ladder", 8)
+    assert random.getstate() == before
     assert [each.prompt for each in episodes_of(mixed)] == [episodes_of(plain)[0].prompt] * 8
 
 

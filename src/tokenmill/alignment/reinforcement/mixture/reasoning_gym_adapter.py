@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import importlib.metadata
 import inspect
 import json
 import logging
@@ -32,8 +33,15 @@ from tokenmill.values import check_range, plain, unknown
 __all__: list[str] = []
 
 _RUNS_CODE = re.compile(r"(?<![\w.])(eval|exec)\(|\b(parse_expr|sympify)\(")
-_NEVER_RUN_ANSWERS = ("basic_arithmetic", "bitwise_arithmetic", "number_sorting", "propositional_logic")
-"""Modules of release 0.1.25 that evaluate only their own texts, or have a parser of such a name."""
+_NEVER_RUN_ANSWERS = {
+    "0.1.25": (
+        "reasoning_gym.arithmetic.basic_arithmetic",
+        "reasoning_gym.arithmetic.bitwise_arithmetic",
+        "reasoning_gym.algorithmic.number_sorting",
+        "reasoning_gym.logic.propositional_logic",
+    )
+}
+"""Release -> modules that evaluate only their own texts, or have a parser of such a name."""
 _log = logging.getLogger("tokenmill.alignment")
 
 
@@ -132,7 +140,7 @@ class ReasoningGymAdapter(LibraryAdapter):
 
         thread = ThreadPoolExecutor(1)
         try:
-            await ask(number=0)  # the child's start must not count towards an episode's time limit
+            await ask(number=0)  # so that the child's first start is outside the episodes' limits
             async with open_client(EXTRA) as client:
                 yield play
         finally:
@@ -155,6 +163,6 @@ def _find_process(arguments: str) -> DatasetProcess:
 def _may_run_code(dataset: Any) -> bool:
     """Return whether the module of a data set, or of a part of a composite one, evaluates any text."""
     parts = [dataset, *getattr(dataset, "datasets", {}).values()]
-    names = [type(each).__module__ for each in parts]
-    others = [name for name in names if name.rpartition(".")[2] not in _NEVER_RUN_ANSWERS]
+    harmless = _NEVER_RUN_ANSWERS.get(importlib.metadata.version("reasoning-gym"), ())
+    others = {type(each).__module__ for each in parts}.difference(harmless)
     return any(_RUNS_CODE.search(inspect.getsource(sys.modules[name])) for name in others)

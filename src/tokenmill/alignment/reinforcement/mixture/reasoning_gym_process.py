@@ -62,12 +62,15 @@ class DatasetProcess:
                 return dict(json.loads(line))
             code = child.wait()
             self.close()
-        if code == -signal.SIGALRM and "answer" in request:
+        if code == -signal.SIGALRM:
             return {"score": 0.0, "error": f"no score within {MAX_SCORING_SECONDS} s"}
+        cause = f"exit code {code}; the job's log has its traceback"
+        if code == -signal.SIGPROF:
+            cause = f"no problem within {MAX_GENERATING_SECONDS} CPU seconds"
         raise TrainingError(
             f"the data set {self._arguments['name']} has failed on task {request['number']}",
-            expected=f"a problem within {MAX_GENERATING_SECONDS} s",
-            got=f"exit code {code}; the job's log has the traceback, if there is one",
+            got=cause,
+            fix="give it other options, or another seed",
         )
 
     def _start(self) -> subprocess.Popen[str]:
@@ -109,9 +112,9 @@ def _serve(arguments: Mapping[str, Any]) -> None:
     def generate(number: int) -> Any:
         random.seed(f"{arguments['seed']}/{number}")
         np.random.seed(random.getrandbits(32))
-        signal.alarm(MAX_GENERATING_SECONDS)
+        signal.setitimer(signal.ITIMER_PROF, MAX_GENERATING_SECONDS)  # another signal than that of scoring
         entry = dataset[number]
-        signal.alarm(0)
+        signal.setitimer(signal.ITIMER_PROF, 0)
         return entry
 
     for request in map(json.loads, requests):

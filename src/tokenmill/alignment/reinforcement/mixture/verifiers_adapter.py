@@ -214,8 +214,8 @@ def _note_null_harness(label: str, role: str) -> None:
 
 def _hash(task: Any) -> str:
     """Return the key of a task without its place and its title, so that copies are held out together."""
-    if type(task).key is not _import("task").Task.key:  # its author knows best
-        return hash_task(task.key)
+    if type(task).key is not _import("task").Task.key:  # such a key may be made of the title
+        return hash_task([task.key, task.data.prompt_text])
     return hash_task(task.with_data(idx=None, name=None).key)
 
 
