@@ -49,9 +49,8 @@ def test_every_entry_says_what_it_reads_and_writes(entry):
     function, cls = load_entry(entry)
     found = ports_of(function, cls(**NEEDED.get(entry.removeprefix("tokenmill."), {})))
     assert found is not None, f"{entry} has no @ports"
-    assert bool(found.needs) != entry.endswith("sizing.run_vocabulary"), (
-        "that one follows from a budget alone"
-    )
+    from_config_alone = ("sizing.run_vocabulary", "mixture.tasks.run")  # a budget; generated tasks
+    assert bool(found.needs) != entry.endswith(from_config_alone)
     assert any(found.gives)
     written = re.findall(r"""task\.output\(f?"(\w+)/""", inspect.getsource(inspect.unwrap(function)))
     assert set(written) <= set(found.gives)

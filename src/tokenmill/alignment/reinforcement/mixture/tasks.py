@@ -26,7 +26,7 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
 from tokenmill.executors.ports import Ports, ports
 
-__all__ = ["EnvironmentTasksConfig", "run"]
+__all__: list[str] = []
 
 MAX_ROWS = 5_000_000
 _INPUT = "problems"
