@@ -21,7 +21,7 @@ from tokenmill.alignment.reinforcement.rewards import (
     RewardSample,
     samples_of,
 )
-from tokenmill.errors import ConfigError, EndpointError, TrainingError
+from tokenmill.errors import ConfigError, EndpointError, InputError, TrainingError
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -213,3 +213,12 @@ def test_a_judge_that_reasons_reads_columns_and_turns(monkeypatch):
     for template, words in (("{{ completion", "does not parse"), ("{{ answer }}", "would not see")):
         with pytest.raises(ConfigError, match=words):
             judge(template=template)
+
+
+def test_a_judge_template_may_read_turns_that_only_real_episodes_have():
+    endpoint = EndpointConfig(base_url="http://127.0.0.1:9/v1", model="never asked")
+    judge = JudgeReward(endpoint=endpoint, template="{{ gold }} {{ turns[-2].content }}")
+    judge.try_rows([{"prompt": "Go.", "gold": 1}], has_episodes=True, is_plan=True)
+    for row, has_episodes in (({"prompt": "Go."}, True), ({"prompt": "Go.", "gold": 1}, False)):
+        with pytest.raises(InputError, match="does not fit the rows"):
+            judge.try_rows([row], has_episodes=has_episodes, is_plan=True)

@@ -289,6 +289,9 @@ class JudgeReward:
 
     def try_rows(self, rows: Sequence[Row], *, has_episodes: bool, is_plan: bool) -> None:
         """Raise InputError if the template fits none of the rows; the judge is not asked."""
+        has_columns = any(self.needed_columns() <= row.keys() for row in rows)
+        if has_episodes and "turns" in self.template and has_columns:  # no made-up turns fit every template
+            return
         problems = []
         for row in rows:
             try:
