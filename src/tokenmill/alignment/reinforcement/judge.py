@@ -43,7 +43,7 @@ _log = logging.getLogger(__name__)
 
 def _as_text(value: Any) -> Any:
     if value is None:
-        raise ValueError("a column of the row is null")
+        raise ValueError("null in a column that the judge's template prints")
     return json.dumps(value, ensure_ascii=False) if isinstance(value, list | dict) else value
 
 

@@ -217,7 +217,9 @@ class _Conversation:
     async def _list_tools(self) -> list[dict[str, Any]]:
         listed = await self._session.step({"type": "list_tools"})
         if not listed.observation["tools"]:  # a server reports its failure so
-            raise TrainingError("the server lists no tools", got=_as_text(listed.observation))
+            raise TrainingError(
+                "the server lists no tools", got=_as_text(listed.observation), fix="see the server's log"
+            )
         functions = [
             {"name": each["name"], "description": each["description"], "parameters": each["input_schema"]}
             for each in listed.observation["tools"]

@@ -73,18 +73,23 @@ def holding(manager: AbstractAsyncContextManager[_Value], name: str) -> Iterator
             entered.set_result(value)
             await asyncio.wrap_future(released)
 
+    fix = "check its servers and downloads, and run the same command again"
     _start(_complete(hold(), left))
     try:
         either: list[Future[Any]] = [entered, left]
         if not wait(either, _OPEN_SECONDS, FIRST_COMPLETED).done:
-            raise TrainingError(f"{name} hangs while it starts", got=f"no result within {_OPEN_SECONDS} s")
+            raise TrainingError(
+                f"{name} hangs while it starts", got=f"no result within {_OPEN_SECONDS} s", fix=fix
+            )
         if not entered.done():
             left.result()
         yield entered.result()
     finally:
         released.set_result(None)
         if entered.done() and not wait([left], _CLOSE_SECONDS).done:
-            raise TrainingError(f"{name} hangs while it ends", got=f"no result within {_CLOSE_SECONDS} s")
+            raise TrainingError(
+                f"{name} hangs while it ends", got=f"no result within {_CLOSE_SECONDS} s", fix=fix
+            )
     left.result()
 
 
