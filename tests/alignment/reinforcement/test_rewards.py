@@ -222,3 +222,6 @@ def test_a_judge_template_may_read_turns_that_only_real_episodes_have():
     for row, has_episodes in (({"prompt": "Go."}, True), ({"prompt": "Go.", "gold": 1}, False)):
         with pytest.raises(InputError, match="does not fit the rows"):
             judge.try_rows([row], has_episodes=has_episodes, is_plan=True)
+    mistyped = JudgeReward(endpoint=endpoint, template="It returns {{ completion }} {{ gold.typo }}")
+    with pytest.raises(InputError, match="typo"):
+        mistyped.try_rows([{"prompt": "Go.", "gold": 1}], has_episodes=True, is_plan=True)

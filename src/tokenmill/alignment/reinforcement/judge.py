@@ -69,6 +69,13 @@ def compile_template(template: str) -> tuple[jinja2.Template, frozenset[str]]:
     return compiled, frozenset(names.difference(_OWN_NAMES))
 
 
+def reads_turns(template: str) -> bool:
+    """Return whether a template that parses has the variable ``turns``."""
+    return "turns" in jinja2.meta.find_undeclared_variables(
+        compile_template(template)[0].environment.parse(template)
+    )
+
+
 def write_case(
     template: str, row: Mapping[str, Any], question: str, answer: str, turns: Sequence[Mapping[str, Any]]
 ) -> str:

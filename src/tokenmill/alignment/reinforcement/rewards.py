@@ -22,7 +22,13 @@ from tokenmill.alignment.planning.work import HeldModel
 from tokenmill.alignment.preferences.reward_model import scored_at_end
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
 from tokenmill.alignment.reinforcement.episodes import list_episodes
-from tokenmill.alignment.reinforcement.judge import RUBRIC, compile_template, rate_cases, write_case
+from tokenmill.alignment.reinforcement.judge import (
+    RUBRIC,
+    compile_template,
+    rate_cases,
+    reads_turns,
+    write_case,
+)
 from tokenmill.alignment.reinforcement.multi_turn.trajectories import TERM_NAME
 from tokenmill.alignment.reinforcement.reward_samples import (
     RewardSample,
@@ -290,7 +296,8 @@ class JudgeReward:
     def try_rows(self, rows: Sequence[Row], *, has_episodes: bool, is_plan: bool) -> None:
         """Raise InputError if the template fits none of the rows; the judge is not asked."""
         has_columns = any(self.needed_columns() <= row.keys() for row in rows)
-        if has_episodes and "turns" in self.template and has_columns:  # no made-up turns fit every template
+        # No made-up turns would fit every template.
+        if has_episodes and has_columns and self.template and reads_turns(self.template):
             return
         problems = []
         for row in rows:
