@@ -22,8 +22,7 @@ import pytest
 from folder_times import FolderTimes
 from hypothesis.internal.conjecture import providers
 from own_home import enter_empty_home, remove_downloads
-from slow_parts import choose_part
-from worker_areas import AreaScheduling
+from resuming import Resuming
 
 from tokenmill import storage, telemetry
 
@@ -31,7 +30,6 @@ collect_ignore = ["support"]
 pytest_plugins = ["shortcuts"]
 
 HOME = enter_empty_home()
-(HOME / ".tokenmill-test-bytecode").mkdir()  # see tools/lib/quick_children.py
 
 # a relative path that is missing would be tried on the Hub; the fixture hub allows its mock
 os.environ["HF_HUB_OFFLINE"] = "1"
@@ -164,12 +162,6 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """Keep related files with one worker."""
-    return AreaScheduling(config, log) if config.getoption("dist") == "loadfile" else None
-
-
 def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
     """Name binary data after its argument: gzip and zip hold the time, and workers must agree on all ids."""
     return argname if isinstance(val, bytes) and val.startswith((b"\x1f\x8b", b"PK")) else None
@@ -177,7 +169,7 @@ def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options that ``tools/test`` uses."""
-    parser.addoption("--slow-part", type=int, metavar="NUMBER", help="of the slow tests, only this part")
+    parser.addoption("--passed-file", type=Path, help="skip the tests in this file, and add those that pass")
     parser.addoption("--folder-times", action="store_true", help="print the time of the tests by folder")
 
 
@@ -189,31 +181,8 @@ def pytest_configure(config: pytest.Config) -> None:
         )
     if config.getoption("--folder-times", False):
         config.pluginmanager.register(FolderTimes())
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
-    """Deselect other parts of the slow tests before -m and -k, which must not move them; then twins."""
-    if (number := config.getoption("--slow-part", None)) is not None:
-        slow = {item.nodeid for item in items if item.get_closest_marker("slow")}
-        deselect(config, items, slow - set(choose_part(slow, number)))
-    yield
-    deselect_fake_twins(config, items)
-
-
-def deselect(config: pytest.Config, items: list[pytest.Item], ids: set[str]) -> None:
-    """Remove the tests with these ids, and report them as deselected."""
-    config.hook.pytest_deselected(items=[item for item in items if item.nodeid in ids])
-    items[:] = [item for item in items if item.nodeid not in ids]
-
-
-def deselect_fake_twins(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect tests on a fake cluster that also run on a real one."""
-    if "SLURM_CONF" not in os.environ:
-        return
-    real = {item.nodeid for item in items if "::TestRealSlurm::" in item.nodeid}
-    twins = {name.replace("::TestRealSlurm::", "::TestFakeSlurm::") for name in real}
-    deselect(config, items, twins)
+    if config.getoption("--passed-file", None):
+        config.pluginmanager.register(Resuming(config))
 
 
 @pytest.fixture(scope="session")

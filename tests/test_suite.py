@@ -1,4 +1,4 @@
-"""The suite's own arrangements: its empty home, the parts of the slow tests, and the pool of ranks."""
+"""The suite's own arrangements: its empty home, and the pool of ranks."""
 
 import os
 import subprocess
@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from lib.program import ROOT
 from own_home import remove_downloads
-from slow_parts import cut_into_parts, read_seconds
 
 from tokenmill.data.trained import language_id
 from tokenmill.evaluation.tasks.cache import cache_folder
@@ -54,46 +53,6 @@ def test_downloads_are_removed_and_kernels_stay(tmp_path: Path) -> None:
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == [
         tmp_path / ".cache/tokenmill/kernels/a"
     ]
-
-
-def test_parts_are_bounded_and_hold_every_test_that_fits() -> None:
-    seconds = {"a.py": 40, "a.py::long": 91, "b.py": 75}
-    tests = ["c.py::unknown", "a.py::x[2]", "a.py::long", "b.py::x", "a.py::x[1]", "a.py::x[3]", "d.py::x"]
-    assert cut_into_parts(tests, seconds) == [
-        ["a.py::x[1]", "a.py::x[2]"],
-        ["a.py::x[3]"],
-        ["b.py::x", "c.py::unknown"],
-        ["d.py::x"],
-    ]
-
-
-def test_the_table_of_seconds_names_tests_that_exist() -> None:
-    for key in read_seconds():
-        file, *names = key.partition("[")[0].split("::")
-        source = (ROOT / file).read_text(encoding="utf-8")
-        assert all(name in source for name in names), key
-
-
-def collected(*words: str) -> list[str]:
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "--collect-only",
-        "-q",
-        "tests/executors/test_ledger.py",
-        *words,
-    ]
-    return [
-        line for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines() if "::" in line
-    ]
-
-
-@pytest.mark.slow
-def test_a_part_comes_on_top_of_the_quick_tests() -> None:
-    slow = collected("-m", "slow", "--slow-part=12345")
-    assert slow
-    assert sorted(collected("--slow-part=12345")) == sorted(collected("-m", "not slow") + slow)
 
 
 @pytest.mark.slow

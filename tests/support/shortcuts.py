@@ -3,14 +3,11 @@
 Programs that tests start take none of these shortcuts, so each of these paths still runs many times.
 """
 
-import copy
 import functools
-import logging
 import os
 import types
 
 import pytest
-import typer.main
 
 from tokenmill.executors.frozen import archives, versions
 from tokenmill.object_store import lookup
@@ -22,7 +19,6 @@ def pytest_configure(config):
     config.add_cleanup(patch.undo)
     # Every child that compiles a kernel would build Numba's own functions again, and copy a large heap.
     patch.setattr("tokenmill.native.compiling.system", types.SimpleNamespace(CAN_FORK=False))
-    patch.setattr("_pytest.logging.catching_logs", RootLogCapture)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -32,47 +28,6 @@ def pytest_collect_file(file_path):
     if file_path.suffix != ".py" or b">>>" in file_path.read_bytes():
         return collectors
     return [collector for collector in collectors if type(collector).__name__ != "DoctestModule"]
-
-
-class RootLogCapture:
-    """Captures what reaches the root logger, as pytest 9.0 does.
-
-    Later versions search all loggers for those that do not propagate, six times a test; torch has hundreds.
-    """
-
-    def __init__(self, handler, level=None):
-        self._handler = handler
-        self._level = level
-        self._root = logging.getLogger()
-
-    def __enter__(self):
-        self._root.addHandler(self._handler)
-        if self._level is not None:
-            self._level_before = self._root.level
-            self._handler.setLevel(self._level)
-            self._root.setLevel(min(self._level_before, self._level))
-        return self._handler
-
-    def __exit__(self, *_):
-        if self._level is not None:
-            self._root.setLevel(self._level_before)
-        self._root.removeHandler(self._handler)
-
-
-@pytest.fixture(scope="session", autouse=True)
-def commands_built_once():
-    """Typer builds the parsers of all imported commands for each call, which costs more than most calls."""
-    build = typer.main.get_command_from_info
-    commands = {}
-
-    def build_once(command_info, **options):
-        if command_info not in commands:
-            commands[command_info] = build(command_info, **options)
-        return copy.copy(commands[command_info])  # a command remembers the help option of its first call
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(typer.main, "get_command_from_info", build_once)
-        yield
 
 
 @pytest.fixture(scope="session", autouse=True)

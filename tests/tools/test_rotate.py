@@ -8,11 +8,11 @@ import sys
 
 import pytest
 from lib.program import TOOLS, new_row, report
-from lib.rotation.inputs import build_arguments
-from lib.rotation.needs import NEEDS, find_obstacle
-from lib.rotation.parsing import find_error
-from lib.rotation.running import judge, run_program
-from lib.rotation.table import PART_SECONDS, SHORT_SECONDS, Entry, divide, read_entries
+from lib.tiers.inputs import build_arguments
+from lib.tiers.needs import NEEDS, find_obstacle
+from lib.tiers.parsing import find_error
+from lib.tiers.running import judge, run_program
+from lib.tiers.table import PART_SECONDS, SHORT_SECONDS, Entry, divide, read_entries
 
 ENTRIES = read_entries()
 
@@ -73,7 +73,7 @@ def test_results_decide_and_times_do_not(code, row, outcome):
 
 
 def test_a_program_that_overruns_is_stopped(tmp_path, monkeypatch):
-    monkeypatch.setattr("lib.rotation.running.CLEANUP_SECONDS", 0.01)
+    monkeypatch.setattr("lib.tiers.running.CLEANUP_SECONDS", 0.01)
     assert run_program(["sleep", "3600"], tmp_path, 0.01) is None
 
 

@@ -14,7 +14,7 @@ from typing import Literal
 
 from lib.known_misses import checked_value, label_row
 from lib.program import Row
-from lib.rotation.table import Entry
+from lib.tiers.table import Entry
 
 CLEANUP_SECONDS = 60
 _TIME_UNIT = re.compile(r"(^|[ /])(m?s|seconds?|minutes|core-hours)\b|as fast")

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from lib.program import ROOT, TOKENMILL, shared_data
-from lib.rotation.table import Entry
+from lib.tiers.table import Entry
 
 SPECIAL_TOKENS = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
 TEMPLATE = (

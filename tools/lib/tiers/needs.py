@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from lib.program import shared_data
-from lib.rotation.table import Entry
+from lib.tiers.table import Entry
 
 
 def find_obstacle(entry: Entry, peers: Path | None, *, is_offline: bool) -> str:
