@@ -27,7 +27,7 @@ from resuming import Resuming
 from tokenmill import storage, telemetry
 
 collect_ignore = ["support"]
-pytest_plugins = ["shortcuts"]
+pytest_plugins = ["shortcuts", "tiers"]
 
 HOME = enter_empty_home()
 

@@ -2,13 +2,14 @@
 # Make .venv from constraints.txt, or bring it up to date. Does nothing if it is as it should be.
 #
 #   tools/environment.sh               what tools/quickstart needs; no compiler
-#   tools/environment.sh --all         also what tools/test needs; some of it is compiled from C++
+#   tools/environment.sh --test        also what the quick tests need; no compiler
+#   tools/environment.sh --all         what all tests need; some of it is compiled from C++
 #   tools/environment.sh --versions newest    the same in .cache/versions/newest, with today's releases
 #   tools/environment.sh --versions lowest    the same in .cache/versions/lowest, with the bounds of pyproject.toml
 #   PYTHON=python3.12 tools/environment.sh
 #
 # .venv/made_from names the pins, the project's dependencies and the interpreter that it was made from, and which
-# of the two environments it is. pip's settings (index, find-links, constraints) are the user's own.
+# of the three environments it is. pip's settings (index, find-links, constraints) are the user's own.
 # uv installs the packages, with those settings. If it fails for .venv, pip takes over.
 set -eu
 cd "$(dirname "$0")/.."
@@ -29,13 +30,14 @@ venv=.venv
 log=.cache/environment.log
 case "$*" in
 '') part=quickstart extras=data,train ;;
+--test) part=test extras=test ;;
 --all) ;;
 '--versions newest' | '--versions lowest') versions=$2 venv=.cache/versions/$2 log=.cache/versions/$2.log ;;
-*) fail "unknown: $*; it takes --all, --versions newest, --versions lowest, or nothing" ;;
+*) fail "unknown: $*; it takes --test, --all, --versions newest, --versions lowest, or nothing" ;;
 esac
 # These libraries need later releases of numpy, fastapi and uvicorn than tokenmill's lowest.
 if [ "$part" = all ] && [ "$versions" != lowest ]; then extras=verifiers,openenv,reasoning-gym,$extras; fi
-if [ "$versions" != pinned ] && [ -z "${PYTHON:-}" ] && [ -x "$venv/bin/python" ]; then
+if [ -z "${PYTHON:-}" ] && "$venv/bin/python" -c '' 2>/dev/null; then
     python=$venv/bin/python # the interpreter that was chosen last
 fi
 
@@ -53,10 +55,11 @@ print(hashlib.sha256(text.encode()).hexdigest())
 CODE
 )
 if [ "$versions" = newest ]; then wanted="$wanted $(date +%F)"; fi # tomorrow there are newer ones
-is_made() { # the larger environment has all that the smaller one has
+is_made() { # a larger environment has all that a smaller one has
     [ -x "$venv/bin/python" ] || return 1
     case "$(cat "$venv/made_from" 2>/dev/null || true)" in
     "$wanted $part" | "$wanted all") ;;
+    "$wanted test") [ "$part" = quickstart ] ;;
     *) return 1 ;;
     esac
 }
@@ -134,6 +137,8 @@ touch "$venv/started"
 # downloads leave a core idle; without bytecode the first call of every command takes twice as long
 "$venv/bin/python" -m compileall -q src/tokenmill >/dev/null 2>&1 9>&- &
 export TMPDIR="$PWD/$venv/unpacked"
+# Nothing is written outside the checkout: a home folder is often small, and uv links only within a file system.
+export UV_CACHE_DIR="${UV_CACHE_DIR:-$PWD/.cache/uv}" PIP_CACHE_DIR="${PIP_CACHE_DIR:-$PWD/.cache/pip}"
 export CXXFLAGS="${CXXFLAGS:--O2 -g0 -DNDEBUG}" # debug symbols would only make the compiler slower
 if ! with_progress "$venv/bin/python" -P tools/lib/uv_install.py "$versions" -e ".[$extras]"; then
     [ "$versions" = pinned ] || give_up uv

@@ -35,7 +35,7 @@ _MODULES = {
 
 __all__ = list(_MODULES)
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 sys.meta_path.insert(0, moved.Finder)
 

@@ -13,6 +13,8 @@ class Resuming:
         self._calls_passed = set()
 
     def pytest_collection_modifyitems(self, config, items):
+        if config.getoption("--tier") == "lint":  # it judges the repairs since an earlier call
+            return
         passed = self._file.read()
         config.hook.pytest_deselected(items=[item for item in items if item.nodeid in passed])
         items[:] = [item for item in items if item.nodeid not in passed]

@@ -90,11 +90,20 @@ def test_the_larger_environment_serves_both(checkout: Path) -> None:
     assert len(installs(checkout)) == 2
 
 
+def test_the_quick_tests_get_an_environment_between_the_two(checkout: Path) -> None:
+    assert run(checkout, "--test")[0] == 0
+    assert installs(checkout)[0].endswith("-e .[test]")
+    assert run(checkout) == (0, "")
+    assert run(checkout, "--all")[0] == 0
+    assert run(checkout, "--test") == (0, "")
+    assert len(installs(checkout)) == 2
+
+
 def test_every_extra_but_five_is_in_the_larger_one(checkout: Path) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     run(checkout, "--all")
     extras = installs(checkout)[0].partition("[")[2].rstrip("]").split(",")
-    in_dev = {"harness", "encoders", "transformers"}  # as far as the tests need them
+    in_dev = {"test", "harness", "encoders", "transformers"}  # as far as the tests need them
     assert {*extras, "all", "remote", "spacy", *in_dev} == set(project["optional-dependencies"])
 
 
@@ -131,7 +140,10 @@ def test_other_versions_have_their_own_environment_and_never_get_the_pins(checko
 def test_an_unknown_option_is_refused(checkout: Path) -> None:
     code, text = run(checkout, "--everything")
     assert code == 1
-    assert "unknown: --everything; it takes --all, --versions newest, --versions lowest, or nothing" in text
+    assert (
+        "unknown: --everything; it takes --test, --all, --versions newest, --versions lowest, or nothing"
+        in text
+    )
 
 
 def test_it_says_how_far_it_is(checkout: Path) -> None:

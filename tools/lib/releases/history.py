@@ -26,10 +26,11 @@ RELEASES = (
     Release("0.2", "57a3b5edd613ce85f050eca9e753451dd4bb799c"),
     Release("0.3", "88484d0b3fa664df0dd034049f44566d60ed5beb"),
     Release("0.4", "934c0581eb76165fae8d7c714f684976e4c05f00"),
-    # These were given out without numbers of their own; the changelog has their changes under 0.5.0.
+    # These three were given out without numbers of their own; the changelog has their changes under 0.5.0.
     Release("c0bf1b7", "c0bf1b7393a361deee1836625476c150aa13ad77"),
     Release("de19a9d", "de19a9d906fe9afc26030398d59c6a24258e5e58"),
     Release("74766a9", "74766a99995b1ed1c9cecd439de5aa3be2122aa6"),
+    Release("0.5", "e362d28457a14121b6ca34d62f10cefd2de3ecb4"),
 )
 
 

@@ -1,4 +1,4 @@
-"""Small inputs that the table names in braces; none is downloaded."""
+"""A step's command, and the small inputs that it names in braces; none is downloaded."""
 
 import functools
 import json
@@ -6,11 +6,12 @@ import shlex
 import string
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from lib.program import ROOT, TOKENMILL, shared_data
-from lib.tiers.table import Entry
+from lib.program import ROOT, TOKENMILL, TOOLS, shared_data
+from lib.tiers.steps import Step, list_programs
 
 SPECIAL_TOKENS = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
 TEMPLATE = (
@@ -20,17 +21,22 @@ TEMPLATE = (
 )
 WIDTH = 64
 NUM_LAYERS = 2
+_WRITING = threading.Lock()
+"""Steps that run at once share their inputs."""
 
 
-def build_arguments(entry: Entry, folder: Path, peers: Path | None, *, make: bool) -> list[str]:
-    """Return an entry's arguments with paths in place of the names; with ``make`` the inputs are written."""
+def build_command(step: Step, folder: Path, peers: Path | None, *, make: bool = True) -> list[str]:
+    """Return Python's arguments for a step, with paths in place of the names; ``make`` writes the inputs."""
     places = {name: folder / file for name, (file, _) in INPUTS.items()}
-    places |= {"root": ROOT, "python": Path(sys.executable), "data": shared_data().resolve()}
-    places |= {"peers": peers or Path("PEERS"), "work": folder / entry.name.replace("/", "-") / "work"}
-    for _, name, _, _ in string.Formatter().parse(entry.arguments):
+    places |= {"root": ROOT, "python": Path(sys.executable), "shared": shared_data().parent.resolve()}
+    places |= {"data": shared_data().resolve(), "peers": peers or Path("PEERS")}
+    places["work"] = folder / step.file_name / "work"
+    for _, name, _, _ in string.Formatter().parse(step.arguments):
         if make and name in INPUTS:
-            _obtain(name, folder)
-    return [word.format_map(places) for word in shlex.split(entry.arguments)]
+            with _WRITING:
+                _obtain(name, folder)
+    words = [word.format_map(places) for word in shlex.split(f"{step.command} {step.arguments}")]
+    return words if step.command else [str(TOOLS / step.program), *words]
 
 
 @functools.cache
@@ -44,6 +50,19 @@ def _read_paragraphs() -> list[str]:
     """Return English prose that, unlike the manual, stays the same from commit to commit."""
     paragraphs = (ROOT / "LICENSE").read_text(encoding="utf-8").split("\n\n")
     return [" ".join(text.split()) for text in paragraphs if len(text.split()) > 20]
+
+
+def _write_mypy_paths(path: Path) -> None:
+    """List the files of the tools for mypy, which would take bench/data and faults/data for one module."""
+    paths = sorted(TOOLS.glob("null_cuda/*.py"))  # found at run time, so no program imports them
+    folder = ROOT / ".cache/programs"
+    folder.mkdir(parents=True, exist_ok=True)
+    for program in list_programs():
+        link = folder / program.replace("/", "-")
+        if not link.is_symlink():
+            link.symlink_to(f"../../{program}")
+        paths.append(link)
+    path.write_text("".join(f"{each}\n" for each in paths), encoding="utf-8")
 
 
 def _write_prompts(path: Path) -> None:
@@ -118,7 +137,7 @@ def _write_gguf(path: Path) -> None:
 
 
 def _write_run(path: Path) -> None:
-    job = {"entry": "tokenmill.data.pipeline.run", "inputs": {"source": "texts"}}
+    job = {"step": "tokenmill.data.pipeline.run", "inputs": {"source": "texts"}}
     recipe = {
         "name": "small",
         "inputs": {"texts": str(_obtain("prompts", path.parent))},
@@ -129,6 +148,7 @@ def _write_run(path: Path) -> None:
 
 
 INPUTS: dict[str, tuple[str, Callable[[Path], None]]] = {
+    "mypy_paths": ("mypy_paths.txt", _write_mypy_paths),
     "prompts": ("prompts.txt", _write_prompts),
     "templates": ("templates", _write_template),
     "crawl": ("crawl", _write_crawl),

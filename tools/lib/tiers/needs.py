@@ -1,25 +1,26 @@
-"""The reasons why a program cannot run on this machine."""
+"""The reasons why a step cannot run on this machine."""
 
 import importlib.util
 import os
 import re
 import shutil
 import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from lib.program import shared_data
-from lib.tiers.table import Entry
+from lib.program import CLUSTER, shared_data
+from lib.tiers.steps import Step
 
 
-def find_obstacle(entry: Entry, peers: Path | None, *, is_offline: bool) -> str:
-    """Return the first thing that an entry needs and lacks; empty if it can run."""
-    if "peers" in entry.all_needs:
-        names = dict.fromkeys(re.findall(r"\{peers\}/([^/\s]+)", entry.arguments))
+def find_obstacle(step: Step, peers: Path | None, *, is_offline: bool) -> str:
+    """Return the first thing that a step needs and lacks; empty if it can run."""
+    if "peers" in step.all_needs:
+        names = dict.fromkeys(re.findall(r"\{peers\}/([^/\s]+)", step.arguments))
         missing = [name for name in names if peers is None or not (peers / name).exists()]
         if missing:
             return f"it needs --peers FOLDER with {', '.join(missing)}"
-    for need in entry.all_needs:
+    for need in step.all_needs:
         kind, _, name = need.partition(":")
         if is_offline and kind in ("network", "hub"):
             return "it downloads, and --offline is given"
@@ -31,6 +32,11 @@ def find_obstacle(entry: Entry, peers: Path | None, *, is_offline: bool) -> str:
 
 def _has_program(*names: str) -> bool:
     return any(shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin") for name in names)
+
+
+def _has_slurm(_: str) -> bool:
+    command = [sys.executable, str(CLUSTER / "start"), "--only-install", "--no-install"]
+    return not subprocess.run(command, capture_output=True, check=False).returncode
 
 
 def _can_make_hosts(_: str) -> bool:
@@ -70,7 +76,11 @@ def _is_assumed(_: str) -> bool:
 
 NEEDS: dict[str, tuple[str, Callable[[str], bool]]] = {
     "data": ("the outside data; see TOKENMILL_SHARED", _has_data),
-    "cluster": ("SLURM's daemons", lambda _: _has_program("slurmctld") and _has_program("slurmd")),
+    "shared": (
+        "the outside folder (TOKENMILL_SHARED) with",
+        lambda name: (shared_data().parent / name).exists(),
+    ),
+    "cluster": ("SLURM and its database, which sudo .ci/run --install installs", _has_slurm),
     "root": ("root, with namespaces and FUSE", _can_make_hosts),
     "browser": ("Chromium and Playwright", _has_browser),
     "package": ("the package", _has_package),

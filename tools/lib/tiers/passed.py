@@ -35,6 +35,10 @@ class PassedFile:
                 passed[name] = commit
         return passed
 
+    def is_checkout_at(self, commit: str) -> bool:
+        """Return whether the checkout is known to be exactly what a line's commit describes."""
+        return commit == self.commit and commit != "unknown" and not commit.endswith("-dirty")
+
     def add(self, name: str) -> None:
         """Record that a test or step has passed."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
