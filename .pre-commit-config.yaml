@@ -1,4 +1,4 @@
-# Format and lint before every commit, by the ruff that constraints.txt pins. Once: .venv/bin/pre-commit install
+# Before every commit: the fixes of ruff, and then all of lint. Once: .venv/bin/pre-commit install
 repos:
   - repo: local
     hooks:
@@ -12,3 +12,9 @@ repos:
         entry: .venv/bin/ruff format --force-exclude
         language: system
         types: [python]
+      - id: lint
+        name: tools/test --lint
+        entry: tools/test --lint
+        language: system
+        pass_filenames: false
+        always_run: true

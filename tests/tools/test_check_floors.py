@@ -33,7 +33,7 @@ def check(root: Path, files: dict[str, str]) -> tuple[int, list[str], dict[str, 
     *lines, _, last = result.stdout.splitlines()
     value = json.loads(last)
     assert value["name"] == "check_floors"
-    found = [":".join(line.split(":")[:3]).removeprefix("src/tokenmill/") for line in lines]
+    found = [re.match(r".*?:\d+: \w+", line)[0].replace("src/tokenmill/", "") for line in lines]
     return result.returncode, found, {row["work"]: row for row in value["rows"]}
 
 
@@ -43,14 +43,6 @@ def nested(levels: int) -> str:
 
 
 BREACHES = {
-    "folder": (
-        {
-            f"{folder}/{name}.py": ""
-            for folder in ("data", "cli")
-            for name in ("__init__", *ascii_lowercase[:24])
-        },
-        "data/__init__.py:1: folder",
-    ),
     "up": (
         {"tokens/shards.py": "import tokenmill.data.words\n", "data/words.py": ""},
         "tokens/shards.py:1: up",
@@ -112,7 +104,6 @@ BREACHES = {
     "environment": ({"training/a.py": "import os\nx = os.environ['A']\n"}, "training/a.py:2: environment"),
     "environment, getenv": ({"cli.py": "import os\nx = os.getenv('A')\n"}, "cli.py:2: environment"),
     "environment, from": ({"cli.py": "from os import environ\n"}, "cli.py:1: environment"),
-    "file_lines": ({"cli.py": "x = 1\n" * 401}, "cli.py:1: file_lines"),
     "function_lines": ({"cli.py": "def f() -> None:\n" + "    print()\n" * 50}, "cli.py:1: function_lines"),
     "parameters": ({"cli.py": "def f(a, b, c, d, e, /, f, *g, h): ...\n"}, "cli.py:1: parameters"),
     "nesting": ({"cli.py": nested(4)}, "cli.py:1: nesting"),
@@ -131,6 +122,13 @@ def test_a_breach_is_found(tmp_path: Path, name: str) -> None:
     assert {line.rpartition(" ")[2] for line in found} - {"deferred"} <= {expected.rpartition(" ")[2]}
     assert code == 1
     assert not all(row["ok"] for row in rows.values())
+
+
+def test_a_long_file_and_a_full_folder_only_warn(tmp_path: Path) -> None:
+    names = ("__init__", *ascii_lowercase[:24])
+    files = {f"{folder}/{name}.py": "" for folder in ("data", "cli") for name in names}
+    code, found, _ = check(tmp_path, files | {"errors.py": "x = 1\n" * 401})
+    assert (code, found) == (0, ["warning: data/__init__.py:1: folder", "warning: errors.py:1: file_lines"])
 
 
 KEPT = {
@@ -189,8 +187,8 @@ def test_one_long_function_in_ten_is_too_many(tmp_path: Path) -> None:
 
 
 def test_a_docstring_inside_code_lines_counts_nothing_but_a_string_value_does(tmp_path: Path) -> None:
-    _, _, rows = check(tmp_path, {"cli.py": 'x = """a\nb\nc"""\n\n"""words"""\n'})
-    assert rows["largest file lines"]["value"] == 3
+    _, _, rows = check(tmp_path, {"cli.py": 'def f():\n x = """a\nb\nc"""\n\n """words"""\n'})
+    assert rows["largest function lines"]["value"] == 4
 
 
 @pytest.mark.parametrize(

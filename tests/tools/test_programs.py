@@ -1,47 +1,21 @@
-"""The table of programs, its parts, and the verdicts of the rotation."""
+"""The table of programs, and the verdicts on them."""
 
 import json
-import re
-import runpy
 import subprocess
 import sys
 
 import pytest
 from lib.program import TOOLS, new_row, report
-from lib.tiers.inputs import build_arguments
-from lib.tiers.needs import NEEDS, find_obstacle
+from lib.tiers.needs import find_obstacle
 from lib.tiers.parsing import find_error
-from lib.tiers.running import judge, run_program
-from lib.tiers.table import PART_SECONDS, SHORT_SECONDS, Entry, divide, read_entries
-
-ENTRIES = read_entries()
-
-
-def test_the_table_has_every_program(tmp_path):
-    paths = [path for path in TOOLS.rglob("*") if "." not in path.name and path.is_file()]
-    assert {entry.name for entry in ENTRIES} == {str(path.relative_to(TOOLS)) for path in paths}
-    for entry in ENTRIES:
-        assert {need.partition(":")[0] for need in entry.needs} <= NEEDS.keys()
-        re.compile(entry.timed)
-        build_arguments(entry, tmp_path, None, make=False)
-
-
-def test_every_program_is_in_a_part_of_about_a_minute_that_can_fail():
-    parts = divide(ENTRIES)
-    assert {entry.name for part in parts for entry in part} == {entry.name for entry in ENTRIES}
-    for part in parts:
-        assert any(entry.always_decides for entry in part)
-        assert (
-            sum(entry.part_seconds for entry in part[1:]) <= SHORT_SECONDS
-            or sum(entry.part_seconds for entry in part) < 1.5 * PART_SECONDS
-        )
+from lib.tiers.steps import Step
+from lib.tiers.verdicts import judge
 
 
 @pytest.mark.slow
 def test_every_parser_accepts_its_arguments():
-    command = [sys.executable, TOOLS / "rotate", "--all", "--parse-only"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    output = subprocess.check_output([sys.executable, "-m", "lib.tiers.parsing"], cwd=TOOLS, text=True)
+    assert json.loads(output.splitlines()[-1]) == {}
 
 
 def test_a_parser_is_tried_without_the_work(tmp_path):
@@ -64,17 +38,12 @@ def test_a_parser_is_tried_without_the_work(tmp_path):
         (1, new_row("a clear message", 3, "s", at_most=5, ok=False), "failed"),
         (1, new_row("memory", 9, "MB", at_most=5), "passed"),
         (0, None, "failed"),
-        (None, None, "overran"),
+        (None, None, "failed"),
     ],
 )
 def test_results_decide_and_times_do_not(code, row, outcome):
     output = "a line\n" + (json.dumps({"name": "x", "rows": [row]}) if row else "")
-    assert judge(Entry(name="x", seconds=1, timed="^memory"), code, output).outcome == outcome
-
-
-def test_a_program_that_overruns_is_stopped(tmp_path, monkeypatch):
-    monkeypatch.setattr("lib.tiers.running.CLEANUP_SECONDS", 0.01)
-    assert run_program(["sleep", "3600"], tmp_path, 0.01) is None
+    assert judge(Step(name="x", job="long", seconds=1, timed="^memory"), code, output).outcome == outcome
 
 
 @pytest.mark.parametrize(
@@ -88,7 +57,7 @@ def test_a_program_that_overruns_is_stopped(tmp_path, monkeypatch):
 )
 def test_a_skip_has_its_reason(tmp_path, monkeypatch, fields, reason):
     monkeypatch.setenv("TOKENMILL_SHARED", str(tmp_path))
-    assert reason in find_obstacle(Entry(name="x", seconds=1, **fields), tmp_path, is_offline=True)
+    assert reason in find_obstacle(Step(name="x", job="long", seconds=1, **fields), tmp_path, is_offline=True)
 
 
 @pytest.mark.parametrize(
@@ -107,17 +76,3 @@ def test_a_known_miss_passes_until_it_gets_worse(capsys, name, work, unit, measu
     assert "known to miss" in capsys.readouterr().out
     assert report(name, [new_row(work, worse, unit, ok=False)]) == 1
     assert report(name, [new_row("another row", measured, unit, ok=False)]) == 1
-
-
-@pytest.mark.parametrize(("on_trial", "expected"), [(False, [1, 2]), (True, [1])])
-def test_a_hang_fails_at_the_second_try_unless_on_trial(tmp_path, on_trial, expected):
-    run_entry = runpy.run_path(str(TOOLS / "rotate"))["run_entry"]
-    factors = []
-
-    def hang(entry, *_, time_factor=1):
-        factors.append(time_factor)
-        return judge(entry, None, "")
-
-    run_entry.__globals__["try_entry"] = hang
-    assert run_entry(Entry(name="x", seconds=1, on_trial=on_trial), tmp_path, None)["ok"] == on_trial
-    assert factors == expected

@@ -1,105 +1,163 @@
-"""tools/test itself: what it leaves out, and how it ends."""
+"""tools/test itself: what it runs at once, where it stops, where it continues, and what it prints."""
 
-import argparse
-import runpy
+import shlex
 import subprocess
 import sys
-from pathlib import Path
-from typing import Any
-from unittest.mock import Mock
+import threading
 
 import pytest
+from lib.program import ROOT
+from lib.tiers.passed import PassedFile
+from lib.tiers.running import Runner
+from lib.tiers.schedule import run_stages
+from lib.tiers.steps import Step, build_pytest_step
+from lib.tiers.summary import print_summary
+from lib.tiers.verdicts import Verdict
 
-ROOT = Path(__file__).parents[2]
+
+@pytest.fixture
+def runner(tmp_path):
+    return Runner(work=tmp_path, logs=tmp_path / "logs", passed=PassedFile(tmp_path / "passed.jsonl"))
 
 
-@pytest.fixture(scope="module")
-def program() -> dict[str, Any]:
-    return runpy.run_path(str(ROOT / "tools/test"))
+def python_step(name, job, source="pass", **fields):
+    return Step(
+        name=name, job=job, seconds=0, command="-c", arguments=shlex.quote(source), has_rows=False, **fields
+    )
+
+
+def run(steps, runner):
+    return {result.step.name: result.verdict.outcome for result in run_stages(steps, runner, 1)}
+
+
+def test_only_a_failure_of_lint_stops_the_other_steps(runner):
+    last = python_step("last", "long")
+    assert run([last, python_step("style", "lint", "exit(1)")], runner) == {"style": "failed"}
+    assert run([last, python_step("mypy", "types", "exit(1)")], runner) == {
+        "mypy": "failed",
+        "last": "passed",
+    }
+
+
+def test_a_second_call_repeats_lint_and_what_has_not_passed(runner, tmp_path):
+    trace = tmp_path / "trace"
+    cases = [("l", "lint", 0), ("p", "long", 0), ("f", "long", 1), ("s", "long", 3)]
+    steps = [
+        python_step(name, job, f"open({str(trace)!r}, 'a').write({name!r}); exit({code})", skip_code=3)
+        for name, job, code in cases
+    ]
+    assert run(steps, runner) == {"l": "passed", "p": "passed", "f": "failed", "s": "skipped"}
+    assert run(steps, runner)["p"] == "passed earlier"
+    assert trace.read_text() == "lpfs" + "lfs"
+
+
+def test_steps_fill_the_cores_and_never_take_more(runner, monkeypatch):
+    running = {}
+    seen = []
+    pair = threading.Barrier(2)
+
+    def note(_, step, num_cores):
+        running[step.name] = num_cores
+        seen.append(dict(running))
+        if not step.runs_alone:
+            pair.wait(600)
+        del running[step.name]
+        return Verdict("passed")
+
+    monkeypatch.setattr(Runner, "run", note)
+    steps = [build_pytest_step(name, "data", 1, "") for name in "abcd"]
+    run_stages([python_step("alone", "faults", runs_alone=True), *steps], runner, 4)
+    assert max(sum(each.values()) for each in seen) == 4
+    assert [each for each in seen if "alone" in each] == [{"alone": 4}]
+
+
+def test_a_step_that_hangs_is_stopped_and_fails(runner, monkeypatch):
+    monkeypatch.setattr("lib.tiers.running.MIN_LIMIT_SECONDS", 0)
+    monkeypatch.setattr("lib.tiers.running.CLEANUP_SECONDS", 0.01)
+    assert run([python_step("x", "long", "import signal; signal.pause()")], runner) == {"x": "failed"}
+
+
+def test_the_summary_names_failures_and_missing_peers(runner, capsys):
+    peer = Step(name="compare/x", job="long", seconds=1, arguments="{peers}/trl")
+    steps = [peer, python_step("good", "long"), python_step("bad", "long", "exit('the ' + 'reason')")]
+    print_summary(run_stages(steps, runner, 2), runner, [])
+    lines = capsys.readouterr().out.splitlines()
+    assert "the reason" in lines
+    assert "skipped: compare/x: it needs --peers FOLDER with trl" in lines
+    assert lines[-1] == "1 passed, 1 failed, 1 skipped"
+
+
+SAMPLE_CONFTEST = """
+import pathlib, resuming
+def pytest_addoption(parser):
+    parser.addoption("--tier")
+    parser.addoption("--folder-times", action="store_true")
+    parser.addoption("--passed-file", type=pathlib.Path)
+def pytest_configure(config): config.pluginmanager.register(resuming.Resuming(config))
+"""
+SAMPLE_TESTS = """
+import pytest
+@pytest.fixture
+def broken():
+    yield
+    raise OSError
+def test_good(): pass
+def test_bad(): assert False
+def test_teardown(broken): pass
+def test_skipped(): pytest.skip("no peer")
+"""
+
+
+@pytest.mark.parametrize("num_cores", [1, 2])
+def test_pytest_continues_with_the_tests_that_have_not_passed(runner, tmp_path, capsys, num_cores):
+    (tmp_path / "conftest.py").write_text(SAMPLE_CONFTEST)
+    (tmp_path / "test_a.py").write_text(SAMPLE_TESTS)
+    (tmp_path / "pytest.ini").write_text(f"[pytest]\npythonpath = '{ROOT}/tests/support' '{ROOT}/tools'\n")
+    words = [f"{tmp_path}/test_a.py", f"--basetemp={tmp_path}/temporary", "-ra"]
+    words += ["--disable-plugin-autoload", "-p", "xdist"]
+    steps = [build_pytest_step("sample", "long", 1, shlex.join(words))]
+    for num_passed in (2, 1):
+        print_summary(run_stages(steps, runner, num_cores), runner, [])
+        lines = capsys.readouterr().out.splitlines()
+        assert lines[-1] == f"{num_passed} passed, 2 failed, 1 skipped"
+        assert "skipped: 1 of pytest:sample: no peer" in lines
+        assert list(runner.passed.read()) == ["test_a.py::test_good"]
 
 
 @pytest.mark.parametrize(
-    ("slow", "slurm", "gpu", "expected", "skipped"),
+    ("then", "now", "is_finished", "restart", "is_kept"),
     [
-        (False, True, False, "not slow and not gpu and not multigpu", 2),
-        (True, False, True, "not slurm", 0),
-        (True, True, True, "slurm or not slurm", 0),
+        ("a", "b", False, False, True),
+        ("a", "a", False, True, False),
+        ("a", "a", True, False, True),
+        ("a", "b", True, False, False),
+        ("a-dirty", "a-dirty", True, False, False),
     ],
 )
-def test_what_is_left_out_is_reported(
-    program: dict[str, Any],
-    monkeypatch: pytest.MonkeyPatch,
-    slow: bool,
-    slurm: bool,
-    gpu: bool,
-    expected: str,
-    skipped: int,
-) -> None:
-    monkeypatch.setattr("shutil.which", lambda name: name if gpu else None)
-    outcome = program["Outcome"]()
-    assert program["markers"](argparse.Namespace(all=slow, slow_part=None), slurm, outcome) == expected
-    assert len(outcome.skipped) == skipped
+def test_a_finished_record_says_nothing_about_other_code(
+    load_program, runner, monkeypatch, then, now, is_finished, restart, is_kept
+):
+    program = load_program("test")
+    runner.passed.commit = then
+    runner.passed.add(program.FINISHED if is_finished else "a test")
+    monkeypatch.setattr("lib.tiers.passed.describe_checkout", lambda: now)
+    assert bool(program.continue_record(runner.work, restart=restart).read()) == is_kept
 
 
-def test_a_part_of_the_slow_tests_is_reported_with_its_command(program: dict[str, Any]) -> None:
-    outcome = program["Outcome"]()
-    assert "slow" not in program["markers"](program["parse"](["--slow-part", "0"]), True, outcome)
-    command = outcome.skipped[0].rpartition("tools/test ")[2]
-    assert program["parse"](command.split()).slow_part == 0
-    assert program["parse"](["--slow-part", "0", "--all"]).slow_part is None
-
-
-def test_a_part_keeps_its_status_and_last_line(
-    program: dict[str, Any], capfd: pytest.CaptureFixture[str]
-) -> None:
-    outcome = program["Outcome"]()
-    assert outcome.part("good", [sys.executable, "-c", "print('1 passed in 0.1s')"])
-    assert not outcome.part("bad", [sys.executable, "-c", "print('x'); print(); raise SystemExit(3)"])
-    assert [row[:2] for row in outcome.rows] == [("good", True), ("bad", False)]
-    assert outcome.closing_line == "x"
-    assert "1 passed" in capfd.readouterr().out
-
-
-def test_programs_without_an_ending_are_found(program: dict[str, Any]) -> None:
-    found = program["programs"]()
-    assert {
-        "tools/test",
-        "tools/check_floors",
-        "slurm/local_cluster/start",
-        "slurm/local_cluster/stop",
-    } <= set(found)
-    assert all((ROOT / path).read_text().startswith("#!/usr/bin/env python3\n") for path in found)
-
-
-def test_the_readme_lists_every_program(program: dict[str, Any]) -> None:
-    lines = (ROOT / "tools/README.md").read_text().splitlines()
-    listed = {"tools/" + line.split("`")[1] for line in lines if line.startswith("| `")}
-    programs = {path for path in program["programs"]() if path.startswith("tools/")}
-    assert listed == programs | {"tools/environment.sh"}
-
-
-def test_mypy_gets_every_program_under_a_unique_name(program: dict[str, Any]) -> None:
-    links = list(map(Path, program["mypy_links"]()))
-    assert [link.resolve() for link in links] == [(ROOT / path).resolve() for path in program["programs"]()]
-    assert len({link.name for link in links}) == len(links)
-
-
-def test_a_cluster_with_large_arrays_will_not_do(
-    program: dict[str, Any], fake_slurm: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert not program["cluster_answers"]()
-    monkeypatch.setenv("SLURM_CONF", "/etc/slurm.conf")
-    assert not program["cluster_answers"]()
-    fake_slurm.configure(max_array_size=11)
-    assert program["cluster_answers"]()
-
-
-@pytest.mark.parametrize("words", [["--bogus"], ["--workers", "many"], ["--no-slurm", "--need-slurm"]])
-def test_wrong_options_are_refused(words: list[str]) -> None:
-    command = [sys.executable, str(ROOT / "tools/test"), *words]
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--workers 0", "expected 1 or more"),
+        ("--only fault", "Did you mean faults?"),
+        ("--restart", "needs --all"),
+        ("--all -- -k plan", "take no arguments for pytest"),
+    ],
+)
+def test_wrong_options_are_refused(words, message):
+    command = [sys.executable, str(ROOT / "tools/test"), *words.split()]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 2
-    assert "usage:" in result.stderr
+    assert message in result.stderr
 
 
 def test_the_time_is_added_up_by_folder(tmp_path):
@@ -122,14 +180,3 @@ def test_the_time_is_added_up_by_folder(tmp_path):
     rows = {folder: (int(tests), float(cpu)) for tests, _, cpu, folder in map(str.split, lines)}
     assert {folder: tests for folder, (tests, _) in rows.items()} == {"tests/data": 2, "tests": 1, "all": 3}
     assert rows["all"][1] > rows["tests/data"][1] >= 0.3
-
-
-def test_the_clock_of_a_part_in_the_background_stops_when_the_part_ends(program, monkeypatch):
-    now = [0.0]
-    in_background = program["in_background"]
-    monkeypatch.setitem(in_background.__wrapped__.__globals__, "time", Mock(monotonic=lambda: now[0]))
-    outcome = program["Outcome"]()
-    with in_background(outcome, "short", ["true"]) as ended:
-        ended.result()
-        now[0] = 1000.0
-    assert outcome.rows == [("short", True, 0.0)]

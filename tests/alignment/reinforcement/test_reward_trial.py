@@ -1,12 +1,14 @@
 """Rewards are tried on rows before the queue and in the job; a teacher needs only the student's ids."""
 
 import json
+import os
 import sys
 from dataclasses import replace
 
 import pytest
 import torch
 from lib.alignment_jobs import METHODS, ROWS, VOWELS, files, metrics_of, run_job, write_model, write_rows
+from public_python import python_for_all
 
 import tokenmill
 from tokenmill import checkpoint
@@ -58,7 +60,9 @@ def test_the_plan_refuses(folder, reward, row, words):
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="programs run on Linux only")
-def test_only_the_job_tries_tests_in_a_weak_isolation():
+def test_only_the_job_tries_tests_in_a_weak_isolation(monkeypatch):
+    if os.getuid() == 0:
+        monkeypatch.setattr(sys, "executable", python_for_all())
     reward = CheckerReward(checker="python", sandbox=SandboxConfig(allow=True, isolation="limits"))
     rows = [{"prompt": "Double it.", "answer": "assert True"}]
     reward.try_rows(rows, has_episodes=False, is_plan=True)

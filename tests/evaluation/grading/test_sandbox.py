@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from public_python import python_for_all
 
 import tokenmill
 from tokenmill.errors import ConfigError
@@ -33,14 +34,6 @@ def can_make_namespaces() -> bool:
     mount = ["mount", "-t", "tmpfs", "none", tempfile.gettempdir()]
     command = ["unshare", *as_user, "--mount", "--net", "--pid", "--fork", *mount]
     return bool(shutil.which("unshare")) and subprocess.run(command, check=False).returncode == 0
-
-
-def python_for_all() -> str:
-    """An interpreter that other users can reach too, as root's programs need without namespaces."""
-    for python in (sys.executable, shutil.which("python3", path=os.defpath)):
-        if python and all(folder.stat().st_mode & 1 for folder in Path(python).resolve().parents):
-            return python
-    pytest.skip("no Python that a user without rights can start")
 
 
 def best_without_namespaces() -> str:

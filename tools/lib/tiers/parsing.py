@@ -1,7 +1,7 @@
 """Start programs only as far as their parser, which checks their imports and their arguments.
 
-It reads a JSON object of program -> arguments, and prints one of program -> error. One process serves all,
-since most of them import torch.
+It prints a JSON object of step -> error, for all of programs.toml. So CI notices a broken benchmark, and a
+broken program that lacks its peer. One process serves all, since most of them import torch.
 """
 
 import argparse
@@ -11,10 +11,13 @@ import json
 import runpy
 import sys
 import traceback
+from pathlib import Path
 from typing import Any, NoReturn
 from unittest import mock
 
 from lib.program import TOOLS
+from lib.tiers.inputs import build_command
+from lib.tiers.steps import read_programs
 
 _parse_known = argparse.ArgumentParser.parse_known_args
 
@@ -58,5 +61,15 @@ def find_error(name: str, arguments: list[str]) -> str:
     return "it ends without parsing"
 
 
+def main() -> None:
+    """Print the errors of all steps."""
+    errors = {}
+    for step in read_programs():
+        _, *arguments = build_command(step, Path("WORK"), None, make=False)
+        if error := find_error(step.program, arguments):
+            errors[step.name] = error
+    print(json.dumps(errors))
+
+
 if __name__ == "__main__":
-    print(json.dumps({name: find_error(name, arguments) for name, arguments in json.load(sys.stdin).items()}))
+    main()

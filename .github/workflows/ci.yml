@@ -1,0 +1,59 @@
+# The jobs of .ci/run, each on a machine of its own. docs/contributing.md says what they check.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+env:
+  # The build of torch without CUDA's libraries; see the head of constraints.txt.
+  PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+
+jobs:
+  # The README's command, as an ordinary user.
+  quick:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the releases come from git
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: tools/test
+
+  job:
+    name: ${{ matrix.job }}
+    needs: quick
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: python:3.11-bookworm # .ci/run installs Debian's SLURM and Chromium
+      # Tests kill processes, which an init must reap, and the sandbox needs namespaces.
+      options: --init --privileged --shm-size=2g
+    strategy:
+      fail-fast: false
+      matrix:
+        job: [types, data, models, runs, slow, slurm, gpu, releases, faults]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      # The checkout belongs to another user than the container's, and tests have homes of their own.
+      - run: git config --system --add safe.directory '*'
+      - run: .ci/run ${{ matrix.job }}
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: logs-${{ matrix.job }}
+          path: .cache/test/*.log
+          include-hidden-files: true

@@ -1,0 +1,82 @@
+"""One tiny run of the recipe quickstart, as a user types it: from WARC files to generated text."""
+
+import json
+import random
+import subprocess
+
+from lib.program import TOKENMILL
+from lib.quickstart_warc import Page, pack
+
+from tokenmill.operations.report import collect
+
+NOUNS = "river town harbour garden letter winter piano boat candle hedge lake train window bridge market"
+VERBS = "follows passes hides reaches shelters faces warms crosses"
+BEGINNING = "The miller grinds"
+ENDING = " golden barley every morning"
+NUM_STORIES = 60
+
+
+def write_story(draw):
+    """Return paragraphs of random sentences, and one sentence that is the same in all stories."""
+    sentences = [f"{BEGINNING}{ENDING}."]
+    for _ in range(11):
+        first, second, third = draw.sample(NOUNS.split(), 3)
+        link = draw.choice(["of the", "with a", "to some", "and that"])
+        sentences.append(f"One {first} {link} {second} {draw.choice(VERBS.split())} my {third}.")
+    draw.shuffle(sentences)
+    return "".join(f"<p>{' '.join(sentences[start : start + 4])}</p>" for start in (0, 4, 8))
+
+
+def write_crawl(folder):
+    draw = random.Random(0)
+    stories = [write_story(draw) for _ in range(NUM_STORIES)]
+    spam = f"<p>{'Buy the best boats of the town here. ' * 40}</p>"
+    pages = []
+    for number, body in enumerate([*stories, stories[0], spam]):
+        html = f"<html><body><nav><a href='/'>Home</a></nav><article>{body}</article></body></html>"
+        pages.append(Page(url=f"https://example.org/{number}", html=html.encode(), seconds=0, source="test"))
+    pack(pages, folder, num_files=2, about="Made-up stories")
+
+
+def call(folder, *words):
+    done = subprocess.run([TOKENMILL, *words], cwd=folder, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_a_model_completes_the_sentence_that_its_pages_share(tmp_path):
+    write_crawl(tmp_path)
+    item = {
+        "task": "mill",
+        "id": "1",
+        "query": BEGINNING,
+        "choices": [" morning every barley golden", ENDING],
+        "gold": 1,
+    }
+    (tmp_path / "items.jsonl").write_text(json.dumps(item) + "\n")
+    values = [
+        "inputs.crawl=*.warc.gz",
+        "inputs.items=items.jsonl",
+        "jobs.extract.config.blocks=[{kind: extract}]",  # the language identifier would be downloaded
+        "jobs.tokenizer.config.vocab_size=512",
+        "jobs.tokens.config.heldout_share=0.1",
+        "jobs.size.config.preset=test",
+        "jobs.size.config.flops=5e10",
+        "jobs.train.resources.tasks=1",
+        "jobs.train.config.num_steps=100",
+        "jobs.train.config.schedule.warmup_steps=5",
+        "jobs.generate.config.max_new_tokens=4",
+    ]
+    call(
+        tmp_path,
+        "run",
+        "quickstart",
+        "--run-dir=run",
+        "--executor=local",
+        *(f"--set={each}" for each in values),
+    )
+
+    counters = {job["name"]: job["counters"] for job in collect(str(tmp_path / "run"))["jobs"]}
+    assert counters["filter"]["read/documents"] == NUM_STORIES + 2
+    assert counters["tokens"]["train_documents"] + counters["tokens"]["heldout_documents"] == NUM_STORIES
+    assert ENDING in call(tmp_path, "generate", "run", BEGINNING, "--temperature=0", "--max-new-tokens=12")
