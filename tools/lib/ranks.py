@@ -19,7 +19,8 @@ import torch
 from tokenmill.parallel.collectives import Store, World, barrier
 from tokenmill.parallel.mesh import Mesh
 
-SECONDS = 120.0
+SECONDS = 600.0
+"""After this a rank counts as hanging. Twenty steps on four ranks take minutes on a busy machine."""
 COMPILE_SECONDS = 1500.0
 """For programs that call torch.compile, which takes minutes with an empty cache on a busy machine."""
 _IDLE_SECONDS = 3.0
