@@ -1,8 +1,8 @@
 """Calls of SLURM's client programs, and exactly-once submission; ``sbatch`` is run through submitit.
 
 A controller that is down lets a client wait for about 20 s and fail. One that hangs does the same and may do
-the work later anyway. So a failed ``sbatch`` proves nothing: the queue is polled for the job's name until it
-answers, and only then does a submission count as lost.
+the work later anyway. So unless the controller has refused the job, a failed ``sbatch`` proves nothing: the
+queue is polled for the job's name until it answers, and only then does a submission count as lost.
 """
 
 import contextlib
@@ -47,6 +47,10 @@ _NO_ANSWER = re.compile(
     re.IGNORECASE,
 )
 """Errors after which the job may exist."""
+_REFUSED = "Batch job submission failed"
+"""The words of sbatch before the controller's reason, or before one of ``_NO_ANSWER``."""
+_REFUSED_RECORD = "FAILED|BadConstraints"
+"""State and reason with which SLURM lists a job that it has refused since no node fits it."""
 _CLUSTER_FULL = re.compile(r"job queue full|temporarily unable to accept job")
 """Messages with which sbatch sleeps and retries for two minutes while the cluster has too many jobs."""
 MAX_JOB_COUNT = "MaxJobCount"
@@ -81,11 +85,15 @@ def submit(name: str, path: str, job: str, on_silence: Callable[[float], None] =
             last = error
         if limit := re.search(FULL_QUEUE.pattern, last.got):
             raise _queue_full_error(job, limit[0]) from last
+        is_answered = last.tag != "no_answer" and not _NO_ANSWER.search(last.got)
+        if is_answered and _REFUSED in last.got and not _CLUSTER_FULL.search(last.got):
+            break
+        # A centre's wrapper of sbatch, too, may fail after the job is queued.
         if job_id := _find_job(name, on_silence):
             return job_id
         if _CLUSTER_FULL.search(last.got):
             raise _queue_full_error(job, MAX_JOB_COUNT) from last
-        if last.tag != "no_answer" and not _NO_ANSWER.search(last.got):
+        if is_answered:
             break
         _log.warning("job %s: sbatch had no answer and the queue does not know %s: again", job, name)
     raise SubmissionError(
@@ -182,13 +190,15 @@ def _find_job(name: str, on_silence: Callable[[float], None]) -> str:
     """
     for pause in (0.0, _PAUSE_SECONDS):
         time.sleep(pause)
-        if ids := _query_with_retries(name, on_silence).split():
-            return ids[0]
+        for line in _query_with_retries(name, on_silence).splitlines():
+            job_id, _, outcome = line.strip().partition("|")
+            if job_id and outcome != _REFUSED_RECORD:
+                return job_id
     return ""
 
 
 def _query_with_retries(name: str, on_silence: Callable[[float], None]) -> str:
-    command = [*OWN_JOBS, "--states=all", f"--name={name}", "--format=%F"]
+    command = [*OWN_JOBS, "--states=all", f"--name={name}", "--format=%F|%T|%r"]
     deadline = time.monotonic() + ANSWER_SECONDS
     while True:
         asked_at = time.monotonic()
