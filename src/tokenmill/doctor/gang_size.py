@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, Fields, count_gpus
-from tokenmill.executors.backends.slurm.script import flags_of
+from tokenmill.executors.backends.slurm.request import flags_of
 from tokenmill.executors.sites.site import Site
 
 __all__ = ["GangSize", "gang_size"]

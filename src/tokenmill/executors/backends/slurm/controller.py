@@ -22,6 +22,7 @@ from tokenmill.executors.backends.slurm.obstacles.retry import submit_with_retri
 from tokenmill.executors.backends.slurm.placement.clusters import current_cluster
 from tokenmill.executors.backends.slurm.policy.run_policy import RunPolicy
 from tokenmill.executors.backends.slurm.policy.user_limits import seconds_of
+from tokenmill.executors.backends.slurm.request import Need, request_flags
 from tokenmill.executors.backends.slurm.script import (
     NAME_PREFIX,
     Flags,
@@ -29,13 +30,12 @@ from tokenmill.executors.backends.slurm.script import (
     exported,
     header_line,
     setup_lines,
-    with_site,
 )
 from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.failures import error_class
 from tokenmill.executors.frozen.snapshot import code_lines, read_frozen, snapshot_path
-from tokenmill.executors.job import Job, Resources
+from tokenmill.executors.job import GangPart, Job, Resources
 from tokenmill.executors.launch import Launch, launches_of
 from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.planning.groups import find_partners
@@ -48,6 +48,7 @@ from tokenmill.object_store.sharing import user_name
 
 __all__ = ["cancel_controllers", "hand_over", "leave_gate", "with_standby"]
 
+_SIZE = GangPart(ranks=1, memory_bytes=1000 * 2**20)
 MAX_STANDBYS = 10
 """Standbys in an hour after which the controller is taken to die of its own fault."""
 _STANDBY_POLLS = 6
@@ -120,17 +121,8 @@ def _header(controller: Controller, executor: _Submitter, after: Sequence[str]) 
         "comment": f"{NAME_PREFIX}:{controller.token}",
         "output": f"{escaped(controller.url)}/%j.out",
         "open-mode": "append",
-        "time": str(max(1, executor.controller_seconds // 60)),
-        "nodes": "1" if site.whole_nodes else "",  # such centres demand it of every job
-        "ntasks": "1",
-        "cpus-per-task": "1",
-        "mem": "1000M",
         "export": exported(site),
         "signal": f"B:USR1@{NOTICE_SECONDS}",
-        "partition": site.partition,
-        "account": site.account,
-        "qos": site.qos,
-        "constraint": site.constraint,
         "dependency": f"{'afternotok' if controller.is_standby else 'afterany'}:{':'.join(after)}"
         if after
         else "",
@@ -138,7 +130,8 @@ def _header(controller: Controller, executor: _Submitter, after: Sequence[str]) 
         "exclude": ",".join(controller.exclude),
         "requeue": True,  # restart the driver if its node fails
     }
-    flags = with_site(flags, site, has_gpus=False)
+    seconds = 60 * (executor.controller_seconds // 60)  # rounding up could exceed a limit
+    flags = request_flags(Need(kind="controller", part=_SIZE, seconds=seconds), site, flags)
     if controller.kind == "gate":  # also if the site's flags give every job a time
         flags["time"] = str(max(1, min(controller.gate_seconds, executor.controller_seconds) // 60))
         flags.pop("time-min", None)

@@ -28,6 +28,7 @@ from tokenmill.executors.backends.slurm.obstacles.dependents import mark_preempt
 from tokenmill.executors.backends.slurm.obstacles.history import was_started
 from tokenmill.executors.backends.slurm.packing import choice
 from tokenmill.executors.backends.slurm.packing.arithmetic import Packing
+from tokenmill.executors.backends.slurm.packing.nodes import find_offers
 from tokenmill.executors.backends.slurm.placement.clusters import current_cluster, on_cluster
 from tokenmill.executors.backends.slurm.placement.routing import (
     find_route,
@@ -283,9 +284,9 @@ class SlurmExecutor(SlurmQueue):
         view = self._view(launch)
         snapshot = self.code.snapshot(launch)
         chunk = choice.with_pool(chunk, launch.asked, self.site, self._cluster)
-        script = batch_script(
-            self._fitted(launch), chunk, self.fitted_site, parent_ids, previous, view, snapshot
-        )
+        fitted = self._fitted(launch)
+        chunk = replace(chunk, offers=find_offers(self.site, self._cluster, fitted.asked))
+        script = batch_script(fitted, chunk, self.fitted_site, parent_ids, previous, view, snapshot)
         return self.limit_policy.shortener.shorten(script, launch, chunk)
 
     def _view(self, launch: Launch) -> HostView | None:

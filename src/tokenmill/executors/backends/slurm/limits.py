@@ -24,7 +24,8 @@ from tokenmill.executors.backends.slurm.policy.user_limits import (
     resolve_limits,
     seconds_of,
 )
-from tokenmill.executors.backends.slurm.script import flags_of, part_flags, part_sites, parts_of
+from tokenmill.executors.backends.slurm.request import flags_of, part_flags
+from tokenmill.executors.backends.slurm.script import part_sites, parts_of
 from tokenmill.executors.failures import memory_cap, time_cap
 from tokenmill.executors.job import GangPart, Resources
 from tokenmill.executors.sites.flags import MEMORY
@@ -238,6 +239,27 @@ class ClusterFacts:
 
 def _limits(part: GangPart, site: Site, cluster: ClusterFacts) -> PartitionLimits:
     return cluster.limits(*read_place(part_flags({}, part, site)))
+
+
+def _list_partitions(part: GangPart, site: Site, cluster: ClusterFacts) -> list[str]:
+    return (read_place(part_flags({}, part, site))[0] or cluster.default_partition).split(",")
+
+
+def gives_whole_nodes(part: GangPart, site: Site, cluster: ClusterFacts) -> bool:
+    """Return whether tasks at a flat site get whole nodes, whatever they ask for."""
+    if site.whole_nodes is not None:
+        return site.whole_nodes
+    # With the values user and mcs, a job still gets only the cores that it asks for.
+    if part_flags({}, part, site).get("exclusive") in (True, "topo"):
+        return True
+    if not cluster.partitions:  # a dry run away from the cluster
+        return False
+    for name in _list_partitions(part, site, cluster):
+        partition = cluster.partitions.get(name, {})
+        # SLURM 22.05 shows the first, and 26.05 the second.
+        if partition.get("OverSubscribe") == "EXCLUSIVE" or partition.get("Exclusive") in ("NODE", "TOPO"):
+            return True
+    return cluster.config.get("SelectType") == "select/linear"
 
 
 def _placed_parts(resources: Resources, site: Site) -> list[tuple[GangPart, Site]]:

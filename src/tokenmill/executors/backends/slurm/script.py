@@ -15,6 +15,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import zip_longest
 from typing import Any
 
 from tokenmill.child_python import python_command
@@ -22,9 +23,16 @@ from tokenmill.environment import NETWORK_INTERFACE
 from tokenmill.executors.backends.slurm.packing.arithmetic import Packing, read_packing
 from tokenmill.executors.backends.slurm.packing.command import (
     POOL_MODULE,
-    pool_flags,
     pool_options,
     pool_step,
+)
+from tokenmill.executors.backends.slurm.request import (
+    Need,
+    NodeOffer,
+    flags_of,
+    part_flags,
+    request_flags,
+    with_site,
 )
 from tokenmill.executors.frozen.snapshot import code_lines
 from tokenmill.executors.job import GangPart, Resources
@@ -36,7 +44,7 @@ from tokenmill.executors.sites.container import (
     gpu_export,
     notice_signal,
 )
-from tokenmill.executors.sites.flags import GPUS, MEMORY, Flags, canonical_name, override_flags, with_dashes
+from tokenmill.executors.sites.flags import GPUS, Flags, canonical_name
 from tokenmill.executors.sites.site import Site
 
 __all__ = [
@@ -57,7 +65,6 @@ _JOB_WIDE = ("comment", "dependency", "export", "job-name", "kill-on-invalid-dep
 """Flags of the first component that apply to the whole heterogeneous job."""
 ALLOWED = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "SHELL", "TMPDIR")
 """Variables that every job may see; a site allows more. Never ALL: secrets would enter SLURM's database."""
-_LISTS = ("exclude", "dependency")
 _MODULES = 'test -r "$MODULESHOME/init/bash" && . "$MODULESHOME/init/bash"'
 """Defines the shell function ``module``, for Lmod and Environment Modules alike."""
 _PROFILE = "type module >/dev/null 2>&1 || { own_path=$PATH; . /etc/profile; PATH=$own_path:$PATH; }"
@@ -83,6 +90,8 @@ class LaunchChunk:
     """Of a packed launch, whose array tasks are SLURM jobs of many workers."""
     pool: GangPart | None = None
     """The request of such a job, with a rank for the pool of each node."""
+    offers: tuple[NodeOffer, ...] = ()
+    """The nodes of each part, as the cluster shows them; empty: as the site states them."""
 
 
 def chunks_of(launch: Launch, max_array_size: int, packing: Packing | None = None) -> list[LaunchChunk]:
@@ -128,17 +137,14 @@ def batch_script(
         snapshot: path of the run's frozen code, if it has any.
     """
     gang = launch.folder.job.layout == "gang"
-    first, *others = (chunk.pool,) if chunk.pool else parts_of(launch.asked)
-    minutes = max(1, -(-launch.asked.time_seconds // 60))
-    command = _command(launch, chunk, site, view)
-    whole_site = site
-    site = part_sites([first, *others], site, launch.asked.section)[0]
-    flags = job_flags(launch, chunk, site, parent_ids, previous)
-    own = part_flags({**flags, "time": str(minutes)}, first if gang else replace(first, ranks=1), site)
-    if gang:
-        own |= shape_flags(launch.asked) or _whole_node_flags(first, site)
+    needs = list_needs(launch.asked, chunk.offers, is_gang=gang)
     if chunk.pool:
-        own = pool_flags(own, chunk.pool)
+        needs = [Need(kind="pools", part=chunk.pool, seconds=launch.asked.time_seconds)]
+    command = _command(launch, chunk, site, view)
+    sites = part_sites([need.part for need in needs], site, launch.asked.section)
+    site = sites[0]
+    flags = job_flags(launch, chunk, site, parent_ids, previous)
+    own, *others = (request_flags(need, place, flags) for need, place in zip(needs, sites, strict=True))
     header: Flags = {name: flags[name] for name in ("open-mode", "output", "signal")}  # sites cannot unset
     header["job-name"] = job_name(launch, chunk)
     if not gang:
@@ -155,9 +161,21 @@ def batch_script(
         lines += ["", "# container", *start]
     # the variable lets entries use submitit.JobEnvironment
     lines += ["", "# command", "export SUBMITIT_EXECUTOR=slurm", command, ""]
-    return with_components(
-        "\n".join(lines), flags, [first, *others], whole_site, minutes, launch.asked.section
-    )
+    return _add_components("\n".join(lines), others)
+
+
+def list_needs(resources: Resources, offers: Sequence[NodeOffer], *, is_gang: bool) -> list[Need]:
+    """Return the need of each part of a gang, or that of one task of an array."""
+    return [
+        Need(
+            part=part if is_gang else replace(part, ranks=1),
+            seconds=resources.time_seconds,
+            tasks_per_node=resources.tasks_per_node,
+            spare_nodes=resources.spare_nodes,
+            offer=offer,
+        )
+        for part, offer in zip_longest(parts_of(resources), offers)
+    ]
 
 
 def job_flags(
@@ -188,32 +206,6 @@ def job_flags(
         flags["kill-on-invalid-dep"] = "yes"  # else a child of a failed parent waits for ever
     flags["dependency"] = ",".join(waits)
     return flags
-
-
-def shape_flags(resources: Resources) -> Flags:
-    """Flags for equally many ranks on each node of a gang, its spare nodes included."""
-    per_node = resources.tasks_per_node
-    if not per_node:
-        return {}
-    num_nodes = max(1, resources.tasks) // per_node + resources.spare_nodes
-    return {"nodes": str(num_nodes), "ntasks": str(num_nodes * per_node), "ntasks-per-node": str(per_node)}
-
-
-def _whole_node_flags(part: GangPart, site: Site) -> Flags:
-    """``--nodes`` for ranks without a shape, since centres that give whole nodes demand it of every job."""
-    if not site.whole_nodes or sets_shape(site, has_gpus=part.gpus > 0):
-        return {}
-    sizes = [(site.cores_per_node, max(1, part.cpus)), (site.gpus_per_node, part.gpus)]
-    if not MEMORY & with_dashes(site.flags).keys():
-        sizes.append((site.memory_bytes_per_node, part.memory_bytes))
-    per_node = 1 if part.ranks == 1 else min(size // need for size, need in sizes if need)
-    return {"nodes": str(-(-part.ranks // per_node))} if per_node else {}
-
-
-def sets_shape(site: Site, *, has_gpus: bool) -> bool:
-    """Whether the site's flags fix the nodes of a gang, or the tasks on each."""
-    flags = flags_of(site, has_gpus=has_gpus)
-    return any(flags.get(name) for name in ("nodes", "ntasks-per-node", "ntasks"))
 
 
 def escaped(path: str) -> str:
@@ -316,35 +308,6 @@ def part_sites(parts: Sequence[GangPart], site: Site, section: str) -> list[Site
     return [replace(site.for_kind(has_gpus=part.gpus > 0, section=section), **shared) for part in parts]
 
 
-def size_flags(part: GangPart, site: Site) -> dict[str, str]:
-    """Flags for a part's task count, partition and constraint."""
-    site = site.for_kind(has_gpus=part.gpus > 0)
-    return {
-        "ntasks": str(part.ranks),
-        "partition": site.partition,
-        "constraint": part.constraint or site.constraint,
-    }
-
-
-def memory_per_cpu(part: GangPart) -> str:
-    """Value of ``--mem-per-cpu``."""
-    return f"{max(1, part.memory_bytes // max(1, part.cpus) // 2**20)}M"
-
-
-def part_flags(common: Mapping[str, str | bool], part: GangPart, site: Site) -> Flags:
-    """All flags of a part: its size and the job's common flags, overridden by the site's."""
-    site = site.for_kind(has_gpus=part.gpus > 0)
-    cpus = str(flags_of(site, has_gpus=part.gpus > 0).get("cpus-per-task", ""))
-    own = {
-        "account": site.account,
-        "qos": site.qos,
-        "cpus-per-task": str(part.cpus),
-        "mem-per-cpu": memory_per_cpu(replace(part, cpus=int(cpus)) if cpus.isdigit() else part),
-        "gpus-per-task": f"{site.gpu_type}:{part.gpus}".lstrip(":") if part.gpus else "",
-    }
-    return with_site({**common, **size_flags(part, site), **own}, site, has_gpus=part.gpus > 0)
-
-
 def with_components(
     script: str,
     flags: Mapping[str, str],
@@ -354,13 +317,18 @@ def with_components(
     section: str = "",
 ) -> str:
     """Add the other parts as components to the script of the first; ``flags`` are those of the whole job."""
-    if len(parts) == 1:
+    placed = zip(parts[1:], part_sites(parts, site, section)[1:], strict=True)
+    others = [request_flags(Need(part=part, seconds=60 * minutes), place, flags) for part, place in placed]
+    return _add_components(script, others)
+
+
+def _add_components(script: str, components: Sequence[Flags]) -> str:
+    if not components:
         return script
     lines = script.splitlines(keepends=True)
     end = max(number for number, line in enumerate(lines) if line.startswith("#SBATCH")) + 1
     added: list[str] = []
-    for part, place in zip(parts[1:], part_sites(parts, site, section)[1:], strict=True):
-        own = part_flags({**flags, "time": str(minutes)}, part, place) | _whole_node_flags(part, place)
+    for own in components:
         added.append("#SBATCH hetjob\n")
         added += [f"{header_line(key, own[key])}\n" for key in sorted(own) if key not in _JOB_WIDE]
     return "".join([*lines[:end], *added, *lines[end:]])
@@ -404,19 +372,6 @@ def srun_words(
         words += [*([":"] if number else []), *flags, *size, *site.srun_args]
         words += [*_container_words(part, site, view), *worker]
     return words
-
-
-def flags_of(site: Site, *, has_gpus: bool) -> Flags:
-    """The site's flags for a job; those about GPUs stay out of a partition for CPUs."""
-    return with_dashes(site.for_kind(has_gpus=has_gpus).flags)
-
-
-def with_site(ours: Mapping[str, str | bool], site: Site, *, has_gpus: bool) -> Flags:
-    """Our flags with the site's in place of those that mean the same; an empty value removes a flag."""
-    theirs = flags_of(site, has_gpus=has_gpus)
-    flags = override_flags({**ours, "clusters": site.for_kind(has_gpus=has_gpus).cluster}, theirs)
-    flags |= {name: f"{ours[name]},{theirs[name]}" for name in _LISTS if ours.get(name) and theirs.get(name)}
-    return {name: value for name, value in flags.items() if value}
 
 
 def header_line(name: str, value: object) -> str:

@@ -13,9 +13,9 @@ from dataclasses import replace
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.headers import shell_default
 from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, Fields, count_gpus
-from tokenmill.executors.backends.slurm.script import part_flags, part_sites, parts_of, sets_shape
+from tokenmill.executors.backends.slurm.request import fixes_memory, part_flags, sets_shape
+from tokenmill.executors.backends.slurm.script import part_sites, parts_of
 from tokenmill.executors.job import Resources
-from tokenmill.executors.sites.flags import MEMORY
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.submissions import warn_once
 
@@ -123,7 +123,7 @@ def _capacity(node: Fields, resources: Resources, site: Site) -> int:
     cores = site.cores_per_node or int(node["cpus"].rstrip("+"))
     limits = [cores // max(1, int(cpus) if cpus.isdigit() else resources.cpus)] if cores else []
     memory_bytes = site.memory_bytes_per_node or int(node["memory"].rstrip("+")) * MEGABYTE
-    is_ours = not MEMORY & site.flags.keys()
+    is_ours = not fixes_memory(site, has_gpus=resources.gpus > 0)
     if is_ours and memory_bytes > MEGABYTE:  # nodes without configured memory report 1 MiB
         limits.append(memory_bytes // max(1, resources.memory_bytes))
     if resources.gpus:

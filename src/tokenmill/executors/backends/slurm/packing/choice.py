@@ -16,7 +16,8 @@ from tokenmill.executors.backends.slurm.packing.arithmetic import (
 )
 from tokenmill.executors.backends.slurm.packing.command import POOL_MODULE
 from tokenmill.executors.backends.slurm.packing.nodes import count_nodes, node_size, without_reserved
-from tokenmill.executors.backends.slurm.script import LaunchChunk, flags_of, part_flags, parts_of
+from tokenmill.executors.backends.slurm.request import flags_of, part_flags
+from tokenmill.executors.backends.slurm.script import LaunchChunk, parts_of
 from tokenmill.executors.failures import memory_cap
 from tokenmill.executors.frozen.launches import LaunchCode
 from tokenmill.executors.job import GangPart, Resources

@@ -3,8 +3,6 @@
 from collections.abc import Sequence
 
 from tokenmill.executors.backends.slurm.packing.arithmetic import Packing
-from tokenmill.executors.job import GangPart
-from tokenmill.executors.sites.flags import Flags
 
 __all__: list[str] = []
 
@@ -15,19 +13,6 @@ def pool_options(packing: Packing, *, is_array: bool) -> list[str]:
     """Return the options that a pool takes beyond those of a worker."""
     options = ["--workers", str(packing.workers_per_node), "--nodes-per-job", str(packing.nodes_per_job)]
     return [*options, "--array"] if is_array else options
-
-
-def pool_flags(flags: Flags, pool: GangPart) -> Flags:
-    """Return a job's flags with one pool on each node; what the site has removed stays away."""
-    flags = flags | {"nodes": str(pool.ranks), "ntasks": str(pool.ranks), "ntasks-per-node": "1"}
-    if "cpus-per-task" in flags:
-        flags["cpus-per-task"] = str(pool.cpus)
-    # On a whole node SLURM multiplies --mem-per-cpu by all its CPUs, also those that were not asked for.
-    if flags.pop("mem-per-cpu", "") or flags.get("mem", "0") != "0":
-        flags["mem"] = f"{max(1, pool.memory_bytes // 2**20)}M"
-    if pool.ranks > 1:
-        flags["no-kill"] = True
-    return flags
 
 
 def pool_step(srun: Sequence[str]) -> list[str]:

@@ -1,12 +1,21 @@
 """The size of the nodes on which a job runs, and whether they are given whole."""
 
+import math
 import re
 from collections import Counter
 from dataclasses import replace
 
-from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, Fields, count_gpus
+from tokenmill.executors.backends.slurm.headers import read_place
+from tokenmill.executors.backends.slurm.limits import (
+    MEGABYTE,
+    ClusterFacts,
+    Fields,
+    count_gpus,
+    gives_whole_nodes,
+)
 from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
-from tokenmill.executors.backends.slurm.script import part_flags, parts_of
+from tokenmill.executors.backends.slurm.request import NodeOffer, part_flags
+from tokenmill.executors.backends.slurm.script import part_sites, parts_of
 from tokenmill.executors.backends.slurm.shape import find_partitions
 from tokenmill.executors.job import Resources
 from tokenmill.executors.sites.site import Site
@@ -27,7 +36,7 @@ def node_size(site: Site, cluster: ClusterFacts, resources: Resources) -> NodeSi
 
     stated = NodeSize(site.cores_per_node, site.memory_bytes_per_node, site.gpus_per_node)
     size = max(counts, key=preference, default=stated)
-    return replace(size, is_whole=_gives_whole_nodes(site, cluster, resources))
+    return replace(size, is_whole=gives_whole_nodes(parts_of(resources)[0], site, cluster))
 
 
 def count_nodes(site: Site, cluster: ClusterFacts, resources: Resources) -> Counter[NodeSize]:
@@ -76,17 +85,30 @@ def _read_size(node: Fields, site: Site) -> NodeSize:
     )
 
 
-def _gives_whole_nodes(site: Site, cluster: ClusterFacts, resources: Resources) -> bool:
-    if site.whole_nodes is not None:
-        return site.whole_nodes
-    # With the values user and mcs, a job still gets only the cores that it asks for.
-    if part_flags({}, parts_of(resources)[0], site).get("exclusive") in (True, "topo"):
-        return True
-    if not cluster.partitions:  # a dry run away from the cluster
-        return False
-    for name in find_partitions(resources, site, cluster).split(","):
-        partition = cluster.partitions.get(name, {})
-        # SLURM 22.05 shows the first, and 26.05 the second.
-        if partition.get("OverSubscribe") == "EXCLUSIVE" or partition.get("Exclusive") in ("NODE", "TOPO"):
-            return True
-    return cluster.config.get("SelectType") == "select/linear"
+def find_offers(site: Site, cluster: ClusterFacts, resources: Resources) -> tuple[NodeOffer, ...]:
+    """Return the nodes of each part of a job."""
+    parts = parts_of(resources)
+    offers = []
+    for part, place in zip(parts, part_sites(parts, site, resources.section), strict=True):
+        task = Resources(cpus=part.cpus, gpus=part.gpus, memory_bytes=part.memory_bytes)
+        offers.append(
+            _find_offer(replace(place, constraint=part.constraint or place.constraint), cluster, task)
+        )
+    return tuple(offers)
+
+
+def _find_offer(site: Site, cluster: ClusterFacts, task: Resources) -> NodeOffer:
+    size = node_size(site, cluster, task)
+    if not size.is_whole:
+        return NodeOffer(size)
+    place = read_place(part_flags({}, parts_of(task)[0], site))
+    limits = cluster.limits(*place)
+    usable = [
+        without_reserved(each, site, cluster, task) for each in (size, *count_nodes(site, cluster, task))
+    ]
+    size = replace(usable[0], memory_bytes=int(min(usable[0].memory_bytes, limits.memory_bytes)))
+    is_counted = any(each.tres in ("mem", "billing") for each in cluster.user_limits(*place).limits)
+    if is_counted or limits.memory_per_cpu_bytes < math.inf:  # more memory could keep the job from starting
+        return NodeOffer(size)
+    # With that of the smallest type, the job can still have any node.
+    return NodeOffer(size, min(each.memory_bytes for each in (size, *usable)))

@@ -17,7 +17,8 @@ from tokenmill.executors.backends.slurm.placement.clusters import current_cluste
 from tokenmill.executors.backends.slurm.placement.stated import SiteOrigin, find_overstated_sizes
 from tokenmill.executors.backends.slurm.policy.checks import LimitProblem
 from tokenmill.executors.backends.slurm.policy.user_limits import find_default_qos
-from tokenmill.executors.backends.slurm.script import part_flags, part_sites, parts_of
+from tokenmill.executors.backends.slurm.request import Need, request_flags
+from tokenmill.executors.backends.slurm.script import part_sites, parts_of
 from tokenmill.executors.job import GangPart, Job
 from tokenmill.executors.sites.flags import Flags
 from tokenmill.executors.sites.site import Site
@@ -121,7 +122,8 @@ def find_access_problems(
 
 def trial_flags(site: Site, gpus: int = 0) -> Flags:
     """Return the flags of a small job in a flat site's place, for ``sbatch --test-only``."""
-    return part_flags({"nodes": "1", "time": "5"}, GangPart(ranks=1, gpus=gpus, memory_bytes=10**9), site)
+    need = Need(part=GangPart(ranks=1, gpus=gpus, memory_bytes=10**9), seconds=300)
+    return request_flags(need, site, {"nodes": "1"})
 
 
 def with_trial(gang_site: Site, site: Site, path: str) -> Site:

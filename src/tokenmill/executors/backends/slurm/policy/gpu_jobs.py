@@ -10,7 +10,7 @@ from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts
 from tokenmill.executors.backends.slurm.packing.nodes import count_nodes, node_size, without_reserved
 from tokenmill.executors.backends.slurm.policy.checks import LimitProblem, can_ever_start, describe_limit
 from tokenmill.executors.backends.slurm.policy.requests import find_smallest_request
-from tokenmill.executors.backends.slurm.script import flags_of
+from tokenmill.executors.backends.slurm.request import flags_of
 from tokenmill.executors.backends.slurm.shape import ASSUMED_GPUS_PER_NODE
 from tokenmill.executors.job import Job
 from tokenmill.executors.planning.groups import JobPair, list_pairs

@@ -2,19 +2,15 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from tokenmill.executors.backends.slurm.billing.quotes import quote_script
 from tokenmill.executors.backends.slurm.headers import NEXT_COMPONENT, read_headers
 from tokenmill.executors.backends.slurm.limits import ClusterFacts, fitted
+from tokenmill.executors.backends.slurm.packing.nodes import find_offers
 from tokenmill.executors.backends.slurm.policy.user_limits import JOBS, PolicyLimit, UserLimits, seconds_of
-from tokenmill.executors.backends.slurm.script import (
-    header_line,
-    part_flags,
-    part_sites,
-    parts_of,
-    shape_flags,
-)
+from tokenmill.executors.backends.slurm.request import request_flags
+from tokenmill.executors.backends.slurm.script import header_line, list_needs, part_sites, parts_of
 from tokenmill.executors.backends.slurm.shape import with_shape
 from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.sites.site import Site
@@ -86,14 +82,11 @@ def read_requests(
 def find_smallest_request(job: Job, site: Site, cluster: ClusterFacts) -> list[TresRequest]:
     """Return the least with which a job can work: a gang with its spare nodes, or one task of an array."""
     resources = fitted(job.resources, site, cluster)
-    shape = {}
     if job.layout == "gang":
         resources = with_shape(resources, job.name, site, cluster)
-        shape = shape_flags(resources)
-    parts = parts_of(resources) if job.layout == "gang" else [replace(parts_of(resources)[0], ranks=1)]
-    common = {"time": str(max(1, math.ceil(resources.time_seconds / 60)))}
+    needs = list_needs(resources, find_offers(site, cluster, resources), is_gang=job.layout == "gang")
     headers = []
-    for part, place in zip(parts, part_sites(parts, site, resources.section), strict=True):
-        flags = part_flags(common, part, place) | shape
+    for need, place in zip(needs, part_sites(parts_of(resources), site, resources.section), strict=True):
+        flags = request_flags(need, place, {})
         headers.append("\n".join(header_line(*flag) for flag in flags.items()))
     return read_requests(NEXT_COMPONENT.join(headers), resources, site, cluster)

@@ -8,14 +8,13 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.child_python import python_command
 from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize
-from tokenmill.executors.backends.slurm.packing.command import pool_flags
+from tokenmill.executors.backends.slurm.request import Need, request_flags
 from tokenmill.executors.backends.slurm.script import (
     LaunchChunk,
     escaped,
     header_line,
     job_flags,
     job_name,
-    part_flags,
     setup_lines,
 )
 from tokenmill.executors.control.sharing import OpenJob
@@ -66,11 +65,8 @@ class GroupRequest:
         common = job_flags(self.launches[0], _CHUNK, self.site, parent_ids, "")
         # Its driver gives the notice, and the run's driver submits what is left after a failure.
         common |= {"signal": "", "requeue": False, "no-requeue": True}
-        common |= {"time": str(max(1, -(-self.time_seconds // 60)))}
-        flags = pool_flags(part_flags(common, part, self.site), part)
+        flags = request_flags(Need(kind="pools", part=part, seconds=self.time_seconds), self.site, common)
         flags |= {"job-name": self.name, "output": f"{escaped(self.url)}/%j.out"}
-        if not node.memory_bytes and flags.get("mem"):
-            flags["mem"] = "0"  # all that the node has
         lines = ["#!/bin/bash", "", "# Parameters", *(header_line(*flag) for flag in sorted(flags.items()))]
         lines += [
             "",

@@ -18,7 +18,7 @@ from tokenmill.executors.backends.slurm.policy.checks import can_ever_start
 from tokenmill.executors.backends.slurm.policy.maintenance import find_min_seconds
 from tokenmill.executors.backends.slurm.policy.requests import read_requests
 from tokenmill.executors.backends.slurm.policy.run_policy import RunPolicy
-from tokenmill.executors.backends.slurm.script import sets_shape
+from tokenmill.executors.backends.slurm.request import sets_shape
 from tokenmill.executors.backends.slurm.shape import choose_tasks_per_node
 from tokenmill.executors.backends.slurm.sharing.room import place_tasks
 from tokenmill.executors.backends.slurm.sharing.script import MODULE, GroupRequest
