@@ -1,7 +1,8 @@
 # Clariden on Alps (CSCS). NOT RUN THERE: see docs/centres.md. Copy it, and replace `project` and the path.
 # Source: https://docs.cscs.ch/clusters/clariden/
 # Every job takes a node with four GPUs, so use --detach rather than --controller job.
-partition: normal           # up to 12 hours
+partition: normal
+max_time_seconds: 43_200
 account: project
 whole_nodes: true
 cores_per_node: 288

@@ -4,14 +4,16 @@
 account: project
 poll_seconds: 30
 cpu_jobs:
-  partition: standard       # up to 2 days
+  partition: standard
+  max_time_seconds: 172_800
   whole_nodes: true
   max_jobs: 100
   cores_per_node: 128
   memory_bytes_per_node: 240_000_000_000
   billing_weights: {node: 128}  # core-hours
 gpu_jobs:
-  partition: standard-g     # up to 2 days
+  partition: standard-g
+  max_time_seconds: 172_800
   whole_nodes: true
   max_jobs: 200
   cores_per_node: 56
@@ -19,7 +21,8 @@ gpu_jobs:
   memory_bytes_per_node: 515_000_000_000
   billing_weights: {node: 4}    # GPU-hours
 controllers: &small
-  partition: small          # billed by the core
+  partition: small          # billed by cores or by slices of 2 GB, whichever are more; only cores are counted here
+  max_time_seconds: 259_200
   whole_nodes: false
   cores_per_node: 128
   memory_bytes_per_node: 240_000_000_000

@@ -1,7 +1,8 @@
 # Perlmutter (NERSC). NOT RUN THERE: see docs/centres.md. Copy it, and replace `project`.
 # Source: https://docs.nersc.gov/jobs/policy/
 # NERSC chooses the partition from QOS and constraint, so this file has to describe the nodes.
-qos: regular                # up to 48 hours
+qos: regular
+max_time_seconds: 172_800
 whole_nodes: true
 billing_weights: {node: 1}
 poll_seconds: 60

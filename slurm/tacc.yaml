@@ -3,6 +3,7 @@
 account: project
 whole_nodes: true
 max_jobs: 20
+max_time_seconds: 172_800
 nodes_can_submit: false     # keep the driver on a login node, as in tmux
 poll_seconds: 30
 flags:
@@ -10,12 +11,12 @@ flags:
   mem: ""
   export: ""                # TACC advises against --export, so jobs get all variables of your shell
 cpu_jobs:
-  partition: gg             # up to 48 hours and 32 nodes a job
+  partition: gg             # up to 32 nodes a job
   cores_per_node: 144
   memory_bytes_per_node: 237_000_000_000
   billing_weights: {node: 0.33}  # service units
 gpu_jobs:
-  partition: gh             # up to 48 hours and 64 nodes a job
+  partition: gh             # up to 64 nodes a job
   cores_per_node: 72
   gpus_per_node: 1
   memory_bytes_per_node: 116_000_000_000

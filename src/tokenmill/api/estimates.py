@@ -11,7 +11,7 @@ import typer
 from tokenmill import config, recipes, storage
 from tokenmill.api.options import print_warning
 from tokenmill.checkpoint_index import list_steps
-from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
+from tokenmill.errors import ConfigError, FixScope, InputError, SubmissionError, TokenmillError
 from tokenmill.evaluation.grading.sandbox_warnings import check_sandboxes
 from tokenmill.executors.backends.capabilities import ChecksRequests, HasLimitPolicy
 from tokenmill.executors.control.controller import nodes_can_submit
@@ -32,10 +32,12 @@ from tokenmill.executors.planning.estimate import (
     is_before_queue,
     problem_text,
 )
+from tokenmill.executors.planning.forecast import Forecast
 from tokenmill.executors.planning.groups import list_pairs
 from tokenmill.executors.planning.hardware import Hardware, read_run_hardware
+from tokenmill.executors.planning.shortages import describe_shortages
 from tokenmill.executors.ports import role_of_entry
-from tokenmill.executors.record.files import has_manifest
+from tokenmill.executors.record.files import has_manifest, is_run
 from tokenmill.executors.sources import Source
 from tokenmill.operations.billing.planned import check_hours
 from tokenmill.operations.planning.needs import estimate_needs
@@ -155,7 +157,7 @@ def admit_run(
     """Check the remaining jobs and their controller against the user's limits; return warnings.
 
     Raises:
-        SubmissionError: a job or the controller can never start.
+        SubmissionError: a job or the controller can never start, or a job of a new run cannot finish.
     """
     if list_pairs(recipe.jobs) and (
         refusal := find_partner_refusal(_remaining_jobs(recipe, run_dir), executor)
@@ -166,12 +168,30 @@ def admit_run(
     policy = executor.limit_policy
     jobs = _remaining_jobs(recipe, run_dir)
     warnings = policy.admit(jobs)
+    if not is_run(storage.absolute(run_dir)):  # an estimate stops no run that has begun; its driver warns
+        _refuse_shortages(recipe, run_dir, executor)
     if policy.should_check_hours(jobs):
         warnings += _check_hours(recipe, run_dir, executor)
     if detach and nodes_can_submit(executor):
         policy.check_controller(controller)
         policy.keeps_slot = True
     return warnings
+
+
+def _refuse_shortages(recipe: Recipe, run_dir: str, executor: Executor) -> None:
+    forecast = Forecast(lay_out(recipe, storage.absolute(run_dir)))
+    lines = []
+    for job in recipe.in_order():
+        if job.workload is not None:
+            with contextlib.suppress(InputError):  # the driver reports a missing input, with its job
+                lines += describe_shortages(job, forecast.size(job.name), executor)
+    if lines:
+        raise SubmissionError(
+            "a job cannot finish within the cluster's limits",
+            where=f"recipe {recipe.name}; nothing was submitted",
+            got="\n       ".join(lines),
+            fix="take one of these ways; `tokenmill plan --pilot` measures the real need",
+        )
 
 
 def _check_hours(recipe: Recipe, run_dir: str, executor: Executor) -> list[str]:

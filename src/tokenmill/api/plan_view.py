@@ -31,7 +31,7 @@ from tokenmill.executors.inputs.task_limit import describe_reading_times, descri
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import problem_text
-from tokenmill.executors.planning.shortages import describe_memory_shortages
+from tokenmill.executors.planning.shortages import describe_shortages
 from tokenmill.executors.sites.fabric_settings import warn_of_sockets
 from tokenmill.html import units
 from tokenmill.operations.planning.budget import print_budget
@@ -149,13 +149,14 @@ def show_plan(
     limits = executor.limits() if isinstance(executor, DescribesQueue) else []
     slowdowns = describe_task_limits(recipe) + describe_reading_times(recipe, previews)
     sizes = {preview.name: preview.size for preview in previews if preview.name not in skipped}
-    shortages = describe_memory_shortages(recipe, sizes, executor)
-    limits += slowdowns + shortages
+    to_do = [job for job in recipe.jobs if job.name in sizes]
+    shortages = [line for job in to_do for line in describe_shortages(job, sizes[job.name], executor)]
+    limits += [*slowdowns, *(f"warning: {line}" for line in shortages)]
     estimates = estimate_imports(recipe, skipped) | predicted
     summary = summarize_plan(recipe, previews, estimates, executor, storage.absolute(run_dir))
     stops = (*summary.stops, *_find_other_stops(recipe, run_dir, executor, shortages))
     summary = replace(summary, stops=stops, warnings=(*summary.warnings, *view.take_warnings(), *slowdowns))
-    refusal = find_partner_refusal((job for job in recipe.jobs if job.name not in skipped), executor)
+    refusal = find_partner_refusal(to_do, executor)
     if refusal and not summary.is_refused:
         summary = replace(summary, stops=(refusal.what, *stops), is_refused=True)
     jobs = [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
@@ -207,10 +208,9 @@ def _find_other_stops(
     recipe: Recipe, run_dir: str, executor: Executor, shortages: Sequence[str]
 ) -> list[str]:
     """Return the missing packages, and the requests for more memory or time than there is."""
-    too_large = [each.removeprefix("warning: ") for each in shortages]
     return [
         *_check_packages(recipe, executor),
-        *too_large,
+        *shortages,
         *find_excess_requests(recipe, run_dir, executor),
         *find_limit_problems(recipe, run_dir, executor),
     ]

@@ -5,8 +5,10 @@ An executor has a capability if it has its attributes, without inheriting anythi
 ``ReachesQueue``.
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from tokenmill.executors.job import Job, Resources
@@ -54,6 +56,16 @@ class QuotesScripts(Protocol):
         """Return what the script of a job with these resources is allocated; None: that of a controller."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class TaskCeiling:
+    """The most that one task of an array can get; what is not known is infinite."""
+
+    memory_bytes: float = math.inf
+    seconds: float = math.inf
+    time_source: str = ""
+    """The limit behind ``seconds``, such as "partition cpu"."""
+
+
 class LimitPolicy(Protocol):
     """Keeps a run and its controllers within what the scheduler allows the user."""
 
@@ -76,6 +88,9 @@ class LimitPolicy(Protocol):
 
     def choose_cores(self, job: Job) -> int:
         """Return the cores for each task of a job with GPUs whose recipe names none."""
+
+    def find_ceiling(self, job: Job) -> TaskCeiling:
+        """Return the most time and memory that a task of an array can get."""
 
     def should_check_hours(self, jobs: Sequence[Job]) -> bool:
         """Return whether a user is starting jobs whose hours are limited, so that an estimate is of use."""

@@ -9,6 +9,8 @@ from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Executor, Launch
 from tokenmill.executors.planning.forecast import JobSize, granted_resources, num_tasks_of
 from tokenmill.executors.planning.groups import find_partners
+from tokenmill.executors.planning.shortages import describe_shortages
+from tokenmill.executors.submissions import warn_once
 
 __all__ = ["LaunchSizer"]
 
@@ -42,7 +44,11 @@ class LaunchSizer:
         if "cpus" in node.job.sized:
             names = find_partners([each.job for each in self._nodes.values()], {name})
             partners = [each.job for other, each in self._nodes.items() if other in names]
-        resources = granted_resources(node.job, self._size_of(name), self._executor, partners)
+        size = self._size_of(name)
+        resources = granted_resources(node.job, size, self._executor, partners)
+        if self._executor.queues and size.is_final:  # the input may be larger than the plan expected
+            for line in describe_shortages(node.job, size, self._executor):
+                warn_once(line)
         job = replace(node.job, resources=resources)
         if job.resources != node.folder.job.resources:
             node.folder.write_job(job, node.identity, node.sources)

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Literal
 
+from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.billing import check_weights
 from tokenmill.executors.sites.container import Container, other_form
 from tokenmill.executors.sites.flags import check_flags
@@ -11,8 +12,34 @@ from tokenmill.values import added, check_range
 
 __all__: list[str] = []
 
-NUMBERS = ("cores_per_node", "gpus_per_node", "memory_bytes_per_node", "max_jobs")
+NUMBERS = ("cores_per_node", "gpus_per_node", "memory_bytes_per_node", "max_jobs", "max_time_seconds")
 """Keys of a site and of its sections that cannot be negative."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TimeTier:
+    """The longest time limit of jobs from some number of nodes on."""
+
+    min_nodes: int
+    """Nodes of the smallest job to which it applies."""
+    seconds: int
+    """The longest time limit of such a job, in seconds."""
+
+    def __post_init__(self) -> None:
+        check_range(self, "min_nodes", at_least=1)
+        check_range(self, "seconds", at_least=60)
+
+
+def check_max_time(seconds: int | None) -> None:
+    """Raise ``ConfigError`` for a ``max_time_seconds`` below SLURM's unit, as when hours were meant."""
+    if seconds and seconds < 60:
+        raise ConfigError(
+            "SLURM has no time limit below a minute",
+            where="max_time_seconds",
+            expected="0, or at least 60",
+            got=str(seconds),
+            fix=f"for {seconds} hours, write max_time_seconds: {3600 * seconds}",
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,10 +82,15 @@ class SiteSection:
     """Whether a SLURM job of an array runs many workers."""
     billing_weights: Mapping[str, float | str] | None = added(None)
     """Billing weights, which replace the inherited ones."""
+    max_time_seconds: int | None = added(None)
+    """The longest time limit that these jobs may have, in seconds; 0: ask SLURM."""
+    max_time_by_nodes: tuple[TimeTier, ...] | None = added(None)
+    """Other ceilings for jobs of many nodes, which replace the inherited ones."""
 
     def __post_init__(self) -> None:
         check_weights(self.billing_weights or {})
         check_range(self, *NUMBERS, at_least=0)
+        check_max_time(self.max_time_seconds)
         check_flags(self.flags or {}, "flags")
         if fault := other_form(self.python or "", self.flags or {}, self.srun_args or ()):
             raise fault

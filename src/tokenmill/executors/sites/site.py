@@ -1,5 +1,6 @@
 """Configuration of a cluster: the values of ``slurm/<site>.yaml``."""
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -16,7 +17,7 @@ from tokenmill.executors.sites.flags import (
     with_dashes,
     without_gpus,
 )
-from tokenmill.executors.sites.section import NUMBERS, SiteSection
+from tokenmill.executors.sites.section import NUMBERS, SiteSection, TimeTier, check_max_time
 from tokenmill.executors.submissions import warn_once
 from tokenmill.values import added, added_mapping, build, check_range, nearest, plain
 
@@ -109,6 +110,12 @@ class Site:
     """Whether jobs get whole nodes, whatever they ask for; null: ask SLURM."""
     max_jobs: int = added(0)
     """Jobs of a user that may run at once; 0: ask SLURM."""
+    max_queued_jobs: int = added(0)
+    """Jobs of a user that may be running or pending on a cluster, array tasks included; 0: ask SLURM."""
+    max_time_seconds: int = added(0)
+    """The longest time limit that a job may have, in seconds; 0: ask SLURM."""
+    max_time_by_nodes: tuple[TimeTier, ...] = added(())
+    """Ceilings that replace ``max_time_seconds`` from some number of nodes on."""
     packing: Literal["auto", "always", "never"] = added("auto")
     """Whether a SLURM job of an array runs many workers; auto: where nodes are whole or jobs are limited."""
     max_packed_workers: int = added(0)
@@ -143,7 +150,8 @@ class Site:
         self._adopt_cluster_flag()
         check_flags(self.flags, f"site {self.name}, flags")
         check_weights(self.billing_weights)
-        check_range(self, *NUMBERS, "long_wait_seconds", "max_packed_workers", at_least=0)
+        check_range(self, *NUMBERS, "long_wait_seconds", "max_packed_workers", "max_queued_jobs", at_least=0)
+        check_max_time(self.max_time_seconds)
         self._check_sections()
 
     def _adopt_cluster_flag(self) -> None:
@@ -209,6 +217,14 @@ class Site:
         names = ["", *self.sections]
         return [self.for_kind(has_gpus=kind, section=name) for name in names for kind in (False, True)]
 
+    def find_max_seconds(self, num_nodes: float = 1) -> float:
+        """Return the ceiling that a flat site states for a job of so many nodes; infinite without one."""
+        seconds = self.max_time_seconds
+        for tier in sorted(self.max_time_by_nodes, key=lambda tier: tier.min_nodes):
+            if tier.min_nodes <= num_nodes:
+                seconds = tier.seconds
+        return 60 * (seconds // 60) or math.inf  # requests are rounded up to minutes
+
     @property
     def worker_limit(self) -> int | None:
         """Maximum packed workers in one launch of a job; None if the site gives none."""
@@ -243,13 +259,13 @@ class Site:
         return site._apply(self.cpu_jobs)
 
     def _move(self, section: SiteSection) -> "Site":
-        """Apply a section; in another partition or cluster, it inherits nothing about the nodes."""
+        """Apply a section; in another partition or cluster, it inherits nothing about nodes and time."""
         moved = self._apply(section)
         places = {(each.cluster, each.flags.get("partition", each.partition)) for each in (self, moved)}
         if len(places) == 1:
             return moved
         blank = replace(self, cores_per_node=0, gpus_per_node=0, memory_bytes_per_node=0, whole_nodes=None)
-        return blank._apply(section)
+        return replace(blank, max_time_seconds=0, max_time_by_nodes=())._apply(section)
 
     def _apply(self, section: SiteSection) -> "Site":
         values = section.given()

@@ -49,7 +49,7 @@ from tokenmill.executors.backends.slurm.script import (
 from tokenmill.executors.backends.slurm.shape import count_needed_nodes, find_partitions, with_shape
 from tokenmill.executors.backends.slurm.sharing.submission import SlurmGroups
 from tokenmill.executors.backends.slurm.states import obstacle_of
-from tokenmill.executors.backends.slurm.time_limits import check_time_limits
+from tokenmill.executors.backends.slurm.time_limits import check_time_limits, within_time_limit
 from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.control.sharing import GroupSubmitter
 from tokenmill.executors.frozen.launches import LaunchCode
@@ -174,6 +174,7 @@ class SlurmExecutor(SlurmQueue):
         resources = limits.fitted(launch.asked, site, cluster)
         if job.layout == "gang":
             resources = with_shape(resources, job.name, site, cluster)
+            resources = within_time_limit(job, resources, site, cluster)
         num_needed = self._count_nodes(launch, resources) if launch.exclude else 1
         exclude = self.affordable_exclusions(resources, launch.exclude, num_needed=num_needed)
         return replace(launch, resources=resources, exclude=exclude)

@@ -24,7 +24,7 @@ from tokenmill.executors.backends.slurm.policy.user_limits import (
     resolve_limits,
     seconds_of,
 )
-from tokenmill.executors.backends.slurm.request import flags_of, part_flags
+from tokenmill.executors.backends.slurm.request import fixes_memory, flags_of, part_flags
 from tokenmill.executors.backends.slurm.script import part_sites, parts_of
 from tokenmill.executors.failures import memory_cap, time_cap
 from tokenmill.executors.job import GangPart, Resources
@@ -238,7 +238,8 @@ class ClusterFacts:
 
 
 def _limits(part: GangPart, site: Site, cluster: ClusterFacts) -> PartitionLimits:
-    return cluster.limits(*read_place(part_flags({}, part, site)))
+    shown = cluster.limits(*read_place(part_flags({}, part, site)))
+    return replace(shown, seconds=min(shown.seconds, site.find_max_seconds()))
 
 
 def _list_partitions(part: GangPart, site: Site, cluster: ClusterFacts) -> list[str]:
@@ -271,6 +272,31 @@ def _sets_memory(part: GangPart, site: Site) -> bool:
     return bool(MEMORY & flags_of(site, has_gpus=part.gpus > 0).keys())
 
 
+def _find_max_bytes(part: GangPart, site: Site, cluster: ClusterFacts) -> float:
+    """Return the memory up to which a task's request may grow."""
+    if fixes_memory(site, has_gpus=part.gpus > 0):
+        return 0.0
+    limits = _limits(part, site, cluster)
+    return min(limits.memory_bytes if limits.has_memory else math.inf, site.memory_bytes_per_node or math.inf)
+
+
+def _count_cores_for_memory(part: GangPart, site: Site, cluster: ClusterFacts) -> int:
+    """Return the cores that a task must ask for to get its memory; 0 if any number will do."""
+    if not _sets_memory(part, site):
+        return math.ceil(part.memory_bytes / _limits(part, site, cluster).memory_per_cpu_bytes)
+    if MEMORY & part_flags({}, part, site).keys() or gives_whole_nodes(part, site, cluster):
+        return 0
+    # The site allows no flag for memory, so a task has the share of its node that its cores have.
+    partitions = _list_partitions(part, site, cluster)
+    nodes = [each for each in cluster.nodes if each["partition"] in partitions]
+    node = max(nodes, key=lambda each: _number(each["memory"]), default={"cpus": "0", "memory": "0"})
+    cores = site.cores_per_node or int(node["cpus"].rstrip("+"))
+    memory_bytes = site.memory_bytes_per_node or MEGABYTE * int(node["memory"].rstrip("+"))
+    if memory_bytes <= MEGABYTE:  # nodes without configured memory report 1 MiB
+        return 0
+    return min(cores, math.ceil(cores * part.memory_bytes / memory_bytes))
+
+
 def _with_site_time(resources: Resources, site: Site) -> Resources:
     seconds = seconds_of(str(site.for_job(resources).flags.get("time", "")))
     if seconds == math.inf:
@@ -292,7 +318,7 @@ def bounded(resources: Resources, site: Site, cluster: ClusterFacts) -> Resource
     seconds, memory = float(time_cap(resources)), float(memory_cap(resources))
     for part, place in _placed_parts(resources, site):
         limits = _limits(part, place, cluster)
-        cap = 0.0 if _sets_memory(part, place) else limits.memory_bytes
+        cap = _find_max_bytes(part, place, cluster)
         seconds = min(seconds, limits.seconds)
         memory = min(memory, cap * (resources.memory_bytes / max(1, part.memory_bytes)))
     return replace(
@@ -310,8 +336,7 @@ def fitted(resources: Resources, site: Site, cluster: ClusterFacts) -> Resources
     """
 
     def with_cpus(part: GangPart, site: Site) -> GangPart:
-        needed = math.ceil(part.memory_bytes / _limits(part, site, cluster).memory_per_cpu_bytes)
-        return part if _sets_memory(part, site) else replace(part, cpus=max(part.cpus, needed))
+        return replace(part, cpus=max(part.cpus, _count_cores_for_memory(part, site, cluster)))
 
     parts = tuple(with_cpus(*each) for each in _placed_parts(resources, site))
     resources = _with_site_time(resources, site)

@@ -1,10 +1,12 @@
-"""Finds the jobs that ask for more time than their partition or QOS allows, before they are submitted."""
+"""Jobs that ask for more time than their partition, QOS or site allows are split, or named beforehand."""
 
 import contextlib
 import shlex
 from collections.abc import Sequence
+from dataclasses import replace
 
 from tokenmill.errors import SubmissionError
+from tokenmill.executors.backends.slurm.headers import shell_default
 from tokenmill.executors.backends.slurm.limits import ClusterFacts, fitted
 from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
 from tokenmill.executors.backends.slurm.placement.routing import (
@@ -12,8 +14,10 @@ from tokenmill.executors.backends.slurm.placement.routing import (
 )
 from tokenmill.executors.backends.slurm.policy.requests import find_smallest_request
 from tokenmill.executors.backends.slurm.policy.user_limits import JOBS, PolicyLimit
-from tokenmill.executors.job import Job
+from tokenmill.executors.job import Job, Resources
+from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.sites.site import Site
+from tokenmill.executors.submissions import warn_once
 
 __all__ = ["describe_excess_time"]
 
@@ -36,8 +40,8 @@ def describe_excess_time(jobs: Sequence[Job], site: Site, cluster: ClusterFacts)
     by_limit: dict[tuple[str, int], dict[str, int]] = {}
     for job in jobs:
         asked = fitted(job.resources, site, cluster).time_seconds
-        limit = _find_time_limit(job, site, cluster)
-        if limit and asked > 60 * limit.value:
+        limit = find_time_limit(job, site, cluster)
+        if limit and asked > 60 * limit.value and not _can_split(job, site):
             by_limit.setdefault((limit.source, int(60 * limit.value)), {})[job.name] = asked
     lines = []
     for (source, seconds), requests in by_limit.items():
@@ -50,10 +54,34 @@ def describe_excess_time(jobs: Sequence[Job], site: Site, cluster: ClusterFacts)
     return lines
 
 
-def _find_time_limit(job: Job, site: Site, cluster: ClusterFacts) -> PolicyLimit | None:
+def within_time_limit(job: Job, asked: Resources, site: Site, cluster: ClusterFacts) -> Resources:
+    """Return a gang's request with the longest time that is allowed, if it can continue after that."""
+    limit = find_time_limit(replace(job, resources=asked), site, cluster)
+    if limit is None or asked.time_seconds <= 60 * limit.value:
+        return asked
+    seconds = int(60 * limit.value)
+    if job.resources.time_seconds > seconds:  # else it has only grown after a timeout
+        if not _can_split(job, site):
+            return asked
+        warn_once(
+            f"job {job.name} is split into submissions of {seconds // 60} min, not "
+            f"{job.resources.time_seconds // 60}, since {limit.source} allows no more; each continues the "
+            f"last, and jobs.{job.name}.resources.segments of them are queued at a time"
+        )
+    return replace(asked, time_seconds=seconds)
+
+
+def _can_split(job: Job, site: Site) -> bool:
+    """Return whether a job is known to save at a time limit, and its time is ours to choose."""
+    flags = site.for_job(job.resources).flags
+    # A reservation may allow more than the partition does.
+    if job.layout != "gang" or "time" in flags or flags.get("reservation") or shell_default("reservation"):
+        return False
+    return job.resources.segments > 1 or role_of_entry(job.entry).name == "pretraining"
+
+
+def find_time_limit(job: Job, site: Site, cluster: ClusterFacts) -> PolicyLimit | None:
     """Return the lowest limit on the time of a job's parts, each in its most generous partition."""
-    if not cluster.partitions:
-        return None
     parts = find_smallest_request(job, site, cluster)
     places = [max(part.places.values(), key=lambda place: place.max_seconds) for part in parts]
     limits = [limit for place in places for limit in place.select("job_minutes") if limit.tres == JOBS]

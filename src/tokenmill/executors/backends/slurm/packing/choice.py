@@ -16,18 +16,21 @@ from tokenmill.executors.backends.slurm.packing.arithmetic import (
 )
 from tokenmill.executors.backends.slurm.packing.command import POOL_MODULE
 from tokenmill.executors.backends.slurm.packing.nodes import count_nodes, node_size, without_reserved
-from tokenmill.executors.backends.slurm.request import flags_of, part_flags
+from tokenmill.executors.backends.slurm.policy.user_limits import with_stated_limits
+from tokenmill.executors.backends.slurm.request import fixes_memory, flags_of, part_flags
 from tokenmill.executors.backends.slurm.script import LaunchChunk, parts_of
 from tokenmill.executors.failures import memory_cap
 from tokenmill.executors.frozen.launches import LaunchCode
 from tokenmill.executors.job import GangPart, Resources
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.billing import GPU, parse_tres
-from tokenmill.executors.sites.flags import MEMORY, Flags
+from tokenmill.executors.sites.flags import Flags
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.submissions import warn_once
 
 __all__: list[str] = []
+
+_ANY_BYTES = 2**62
 
 
 def count_tasks(site: Site, cluster: ClusterFacts, resources: Resources, num_shards: int) -> int:
@@ -48,8 +51,7 @@ def bound_workers(site: Site, cluster: ClusterFacts, resources: Resources) -> Re
     """
     capped = bounded(resources, site, cluster)
     own = site.for_job(resources)
-    flags = flags_of(own, has_gpus=resources.gpus > 0)
-    if own.packing == "never" or any(flags.get(name) not in (None, False, "", "0") for name in MEMORY):
+    if own.packing == "never" or fixes_memory(own, has_gpus=resources.gpus > 0):
         return capped
     node = find_rules(site, cluster, resources).node
     if not (node.is_whole and node.memory_bytes):
@@ -103,7 +105,7 @@ def find_rules(site: Site, cluster: ClusterFacts, resources: Resources) -> Packi
     """Return the rules for packing a job, from its section of the site and the user's limits."""
     site = site.for_job(resources)
     place = read_place(part_flags({}, parts_of(resources)[0], site))
-    user = cluster.user_limits(*place)
+    user = with_stated_limits(cluster.user_limits(*place), site)
     rules = PackingRules(
         node=node_size(site, cluster, resources),
         is_forced=site.packing == "always",
@@ -130,12 +132,23 @@ def find_rules(site: Site, cluster: ClusterFacts, resources: Resources) -> Packi
     node, used = _fit_pool(node, worker, allowed, lambda tres: with_billing(tres, partition, site, cluster))
     # A job that needs most of a partition would wait for every node that is down or has a long job.
     per_job = min(_count_allowed_nodes(used, allowed), num_nodes / 2)
+    for tier in site.max_time_by_nodes:
+        if tier.seconds < site.find_max_seconds():  # a worker's time may grow up to that of one node
+            per_job = min(per_job, tier.min_nodes - 1)
     return replace(
         rules,
         node=node,
         max_nodes=_round_down(min(num_nodes, _count_allowed_nodes(used, user.tres_per_user))),
         max_nodes_per_job=1 if own_flags.get("gpus") else _round_down(per_job),  # --gpus is a job's total
     )
+
+
+def find_max_memory(site: Site, cluster: ClusterFacts, resources: Resources) -> float:
+    """Return the most bytes that a worker of an array can get; infinite if that is not known."""
+    if fixes_memory(site.for_job(resources), has_gpus=resources.gpus > 0):
+        return _size_worker(site, cluster, resources).memory_bytes
+    max_bytes = bound_workers(site, cluster, replace(resources, max_memory_bytes=_ANY_BYTES)).max_memory_bytes
+    return max_bytes if max_bytes < _ANY_BYTES else math.inf
 
 
 def _size_worker(site: Site, cluster: ClusterFacts, resources: Resources) -> Resources:

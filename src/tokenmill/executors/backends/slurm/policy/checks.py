@@ -17,6 +17,7 @@ from tokenmill.executors.sites.site import Site
 
 __all__: list[str] = []
 
+_NODE_KEYS = ("cluster", "partition", "constraint", "flags")
 _UNITS = {
     "cpu": "CPUs",
     "mem": "MiB of memory",
@@ -148,12 +149,26 @@ def _describe_fix(job: Job, excess: _Excess, site: Site, cluster: ClusterFacts) 
     # --set does not know the jobs that the loader adds, such as import-model.
     if limit.kind == "minimum" or "-" in job.name:
         return elsewhere
+    if section := _find_fitting_section(job, site, cluster):
+        return f"{elsewhere}, or --set {shlex.quote(f'jobs.{job.name}.resources.section={section}')}"
     for changes in _propose_changes(job, excess):
         smaller = replace(job, resources=replace(job.resources, **changes))
         if all(each.limit != limit for each in _find_excesses(smaller, site, cluster)):
             options = [f"jobs.{job.name}.resources.{key}={value}" for key, value in changes.items()]
             return f"{elsewhere}, or " + " ".join(f"--set {shlex.quote(option)}" for option in options)
     return elsewhere
+
+
+def _find_fitting_section(job: Job, site: Site, cluster: ClusterFacts) -> str:
+    """Return a section of the site with which a job has the same nodes under limits that allow it."""
+    own = site.for_job(job.resources)
+    for name in site.sections:
+        moved = replace(job, resources=replace(job.resources, section=name))
+        other = site.for_job(moved.resources)
+        is_alike = all(getattr(own, key) == getattr(other, key) for key in _NODE_KEYS)
+        if is_alike and not _find_excesses(moved, site, cluster):
+            return name
+    return ""
 
 
 def _propose_changes(job: Job, excess: _Excess) -> Iterator[dict[str, Any]]:

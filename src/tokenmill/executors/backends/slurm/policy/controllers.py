@@ -14,7 +14,7 @@ from tokenmill.executors.backends.slurm.policy.requests import (
     find_smallest_request,
     total_amount,
 )
-from tokenmill.executors.backends.slurm.policy.user_limits import JOBS, PolicyLimit
+from tokenmill.executors.backends.slurm.policy.user_limits import JOBS, STATED_QUEUE, PolicyLimit
 from tokenmill.executors.backends.slurm.script import NAME_PREFIX
 from tokenmill.executors.job import Job
 from tokenmill.executors.sites.site import Site
@@ -123,6 +123,8 @@ def count_free_slots(limit: PolicyLimit | None, cluster: ClusterFacts) -> float:
     if limit is None:
         return math.inf
     places = Counter(run_client([*OWN_JOBS, "--array", "--format=%P|%a|%q"]).split())
+    if limit.setting == STATED_QUEUE:
+        return limit.value - places.total()
     return limit.value - sum(
         count
         for place, count in places.items()

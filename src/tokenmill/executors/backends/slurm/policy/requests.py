@@ -8,7 +8,13 @@ from tokenmill.executors.backends.slurm.billing.quotes import quote_script
 from tokenmill.executors.backends.slurm.headers import NEXT_COMPONENT, read_headers
 from tokenmill.executors.backends.slurm.limits import ClusterFacts, fitted
 from tokenmill.executors.backends.slurm.packing.nodes import find_offers
-from tokenmill.executors.backends.slurm.policy.user_limits import JOBS, PolicyLimit, UserLimits, seconds_of
+from tokenmill.executors.backends.slurm.policy.user_limits import (
+    JOBS,
+    PolicyLimit,
+    UserLimits,
+    seconds_of,
+    with_stated_limits,
+)
 from tokenmill.executors.backends.slurm.request import request_flags
 from tokenmill.executors.backends.slurm.script import header_line, list_needs, part_sites, parts_of
 from tokenmill.executors.backends.slurm.shape import with_shape
@@ -61,18 +67,22 @@ def read_requests(
     """Return the components of the script of a job with these resources; None stands for a controller."""
     plugins = cluster.config.get("JobSubmitPlugins", "") if cluster.partitions else ""
     requests = []
-    for flags, quote in zip(
-        read_headers(script), quote_script(script, resources, site, cluster, is_least=True), strict=True
-    ):
+    quotes = quote_script(script, resources, site, cluster, is_least=True)
+    if resources is None:
+        sites = [site.for_controller()]
+    else:
+        sites = part_sites(parts_of(resources), site, resources.section)[: len(quotes)]
+    for flags, quote, flat in zip(read_headers(script), quotes, sites, strict=True):
         names = (flags["partition"] or cluster.default_partition).split(",")
         may_be_moved = plugins not in ("", "(null)") and not (flags["partition"] and flags["qos"])
         seconds = seconds_of(flags.get("time-min") or flags.get("time", ""))
+        shown = {name: cluster.user_limits(name, flags["account"], flags["qos"]) for name in names}
         request = TresRequest(
             tres={**quote.tres, JOBS: 1},
             minutes=math.ceil(seconds / 60) if seconds < math.inf else 1,
             max_nodes=quote.tres["node"] if "nodes" in flags else int(flags.get("ntasks", 1)),
             num_jobs=quote.num_jobs,
-            places={name: cluster.user_limits(name, flags["account"], flags["qos"]) for name in names},
+            places={name: with_stated_limits(shown[name], flat, quote.tres["node"]) for name in names},
             is_certain=not (may_be_moved or flags["reservation"]),
         )
         requests.append(request)

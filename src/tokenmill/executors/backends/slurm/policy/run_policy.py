@@ -10,7 +10,9 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import QueueFullError, SubmissionError
+from tokenmill.executors.backends.capabilities import TaskCeiling
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.backends.slurm.packing.choice import find_max_memory
 from tokenmill.executors.backends.slurm.packing.nodes import node_size
 from tokenmill.executors.backends.slurm.packing.refusal import find_size_problem
 from tokenmill.executors.backends.slurm.placement.access import find_access_problems
@@ -31,8 +33,10 @@ from tokenmill.executors.backends.slurm.policy.requests import (
     read_requests,
 )
 from tokenmill.executors.backends.slurm.policy.shortening import JobShortener
+from tokenmill.executors.backends.slurm.policy.user_limits import UserLimits, seconds_of, with_stated_limits
 from tokenmill.executors.backends.slurm.script import LaunchChunk
 from tokenmill.executors.backends.slurm.shape import count_needed_nodes
+from tokenmill.executors.backends.slurm.time_limits import find_time_limit
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import Launch
@@ -112,6 +116,18 @@ class RunPolicy:
         """As ``LimitPolicy.choose_cores``."""
         with on_cluster(find_route(job, self._site)):
             return choose_cores(job, self._site, self._facts())
+
+    def find_ceiling(self, job: Job) -> TaskCeiling:
+        """As ``LimitPolicy.find_ceiling``."""
+        seconds = seconds_of(str(self._site.for_job(job.resources).flags.get("time", "")))
+        ceiling = TaskCeiling(seconds=seconds, time_source=f"the flag time of site {self._site.name}")
+        with on_cluster(find_route(job, self._site)), contextlib.suppress(SubmissionError):
+            facts = self._facts()
+            ceiling = replace(ceiling, memory_bytes=find_max_memory(self._site, facts, job.resources))
+            limit = find_time_limit(job, self._site, facts)
+            if limit and 60 * limit.value < seconds:
+                ceiling = replace(ceiling, seconds=60 * limit.value, time_source=limit.source)
+        return ceiling
 
     def count_nodes(self, job: Job) -> int:
         """As ``CountsNodes.count_nodes``."""
@@ -199,11 +215,29 @@ class RunPolicy:
         is_awaited = bool(others.pop(launch.folder.job.name, 0))
         # One sampler can do the parts of all, so a wider array is halved before it takes the gate's slot.
         if is_awaited and chunk.number == 0 and (launch.folder.job.layout == "gang" or chunk.num_tasks == 1):
+            self._check_stated_room(script, launch.asked)
             return
         self.keep_slot(script, launch.asked, sum(others.values()) if chunk.segment or launch.after else 0)
 
+    def _check_stated_room(self, script: str, resources: Resources) -> None:
+        """Raise ``QueueFullError`` beyond the site's ``max_queued_jobs``.
+
+        A centre's plugin would refuse such a job in words of its own, which do not show that waiting helps.
+        """
+        for limit in with_stated_limits(UserLimits(), self._site).select("submitted"):
+            try:
+                num_free = controllers.count_free_slots(limit, self._facts())
+                parts = read_requests(script, resources, self._site, self._facts())
+            except SubmissionError:
+                return
+            if sum(part.num_jobs for part in parts) > num_free:
+                self.leaves_rest_to_gate |= self.keeps_slot and num_free > 0
+                got = describe_limit(limit)
+                raise QueueFullError("SLURM takes no more jobs for now", got=got, tag="may_pass")
+
     def keep_slot(self, script: str, resources: Resources, num_reserved: int = 0) -> None:
         """Raise ``QueueFullError`` if a script would take the next controller's slot, or a reserved one."""
+        self._check_stated_room(script, resources)
         if not self.keeps_slot or find_route(resources, self._site) != self._route:
             return
         facts = self._facts()

@@ -13,10 +13,14 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from tokenmill.executors.sites.site import Site
+
 __all__: list[str] = []
 
 JOBS = "jobs"
 """Counted like a TRES of which every job takes one, so that its minutes are wall time."""
+STATED_QUEUE = "max_queued_jobs"
+"""The setting of a site's own limit, which counts all jobs of the user."""
 _SETTINGS = {
     # Name in sacctmgr(1): its kind, its column in sacctmgr, its key in ``scontrol show assoc_mgr``.
     "MaxSubmitJobs": ("submitted", "maxsubmitpu", "MaxSubmitJobs"),
@@ -208,6 +212,21 @@ def resolve_limits(
         sources=frozenset({*qualities, *associations}),
         usage_factor=float(job_qos.get("usagefactor") or 1),
     )
+
+
+def with_stated_limits(shown: UserLimits, site: Site, num_nodes: float = 1) -> UserLimits:
+    """Add the ceilings of a flat site, for a job of so many nodes, to the limits that SLURM shows."""
+    source = f"site {site.name}"
+    stated = [
+        ("job_minutes", "max_time_seconds", site.find_max_seconds(num_nodes) / 60),
+        ("submitted", STATED_QUEUE, site.max_queued_jobs or math.inf),
+    ]
+    limits = [
+        PolicyLimit(kind=kind, setting=setting, source=source, tres=JOBS, value=value)
+        for kind, setting, value in stated
+        if value < math.inf
+    ]
+    return replace(shown, limits=(*shown.limits, *limits), sources=shown.sources | {source})
 
 
 def parse_records(lines: Sequence[str]) -> list[dict[str, str]]:

@@ -136,7 +136,10 @@ class SlurmGroups:
         """Return whether the limits allow a group, which is longer or wider than each of its jobs."""
         site = self._executor.site
         resources = jobs[group.jobs[0]].node.job.resources
-        script = self.preview(group, jobs)[0]
+        request, script = self._build(group, jobs)
+        longest = max(each.asked.time_seconds for each in request.launches)
+        if longest > request.site.find_max_seconds(group.num_nodes):
+            return False
         with on_cluster(find_route(resources, site)):
             return can_ever_start(read_requests(script, resources, site, self._cluster()))
 
@@ -204,7 +207,7 @@ class SlurmGroups:
             site=site,
             num_nodes=group.num_nodes,
             node=_size_node(group, launches, rules.node),
-            time_seconds=int(min(group.time_seconds, max_seconds)),
+            time_seconds=int(min(group.time_seconds, max_seconds, site.find_max_seconds(group.num_nodes))),
         )
         parent_ids = dict.fromkeys(
             job_id for parent in first.after for job_id in executor.awaited_ids(parent)
