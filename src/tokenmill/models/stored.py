@@ -159,6 +159,16 @@ def check_supported(model: StoredModel, implementation: str = "auto") -> None:
         check_quantization_method(options, where=model.folder_url)
 
 
+def has_16_bit_weights(model: StoredModel) -> bool:
+    """Return whether a ``config.json`` says that 16 bits hold the weights; dequantized ones may need more."""
+    if model.kind != "huggingface":
+        return False
+    content = read_hf_config(model.url)
+    values = {**content, **(content.get("text_config") or {})}
+    dtype = values.get("dtype") or values.get("torch_dtype")  # transformers has renamed the key
+    return dtype in ("bfloat16", "float16") and not values.get("quantization_config")
+
+
 def needs_transformers(content: Mapping[str, Any], where: str, implementation: str) -> bool:
     """Return whether the library transformers is to run the model of a ``config.json``."""
     if implementation != "auto":

@@ -67,17 +67,22 @@ def estimate_job(function: _Entry, config: Any, request: Callable[[], EstimateRe
 
 
 def estimate_import(job: Job, origins: Mapping[str, InputOrigin]) -> JobEstimate | None:
-    """Return the size of an imported model, which has the job's dtype and not that of its source."""
+    """Return the size of an imported model, which on disk keeps the 16 bits of its source."""
     role = role_of_entry(job.entry)
     if role.name != "import":
         return None
     from tokenmill.models.origins import model_at
+    from tokenmill.models.stored import find_model, has_16_bit_weights
 
     model = model_at(origins.get(role.model_from))
     if model is None or model.config is None:
         return None
     num_bytes = model.config.num_parameters * (2 if job.config.get("dtype") == "bfloat16" else 4)
-    return JobEstimate(tables=(), values={}, model_bytes=num_bytes, disk_bytes=num_bytes)
+    disk_bytes = num_bytes
+    stored = find_model(origins[role.model_from].files())
+    if stored is not None and has_16_bit_weights(stored):
+        disk_bytes = 2 * model.config.num_parameters
+    return JobEstimate(tables=(), values={}, model_bytes=num_bytes, disk_bytes=disk_bytes)
 
 
 def _role_checker(function: _Entry) -> Checker | None:
