@@ -486,8 +486,12 @@ def _lister(source: Source, name: str) -> Callable[[], dict[str, str]]:
 def _find_vocab_size(inputs: Mapping[str, InputOrigin]) -> int:
     """Return the vocabulary size that an earlier job trains a tokenizer for; 0 if there is none."""
     todo = list(inputs.values())
+    seen = set()
     while todo:
         origin = todo.pop()
+        if origin.job in seen:  # many paths may lead to one job
+            continue
+        seen.add(origin.job)
         if origin.role.name == "tokenizer" and (vocab_size := origin.option("vocab_size", 0)):
             return vocab_size
         todo += origin.inputs.values()

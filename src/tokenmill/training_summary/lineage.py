@@ -42,6 +42,8 @@ class Lineage:
     """Earlier ones first."""
     external_models: list[str] = field(default_factory=list)
     """Public names of the models that it began with, whose training is not on record."""
+    visited: set[tuple[str, int | None]] = field(default_factory=set, repr=False, compare=False)
+    """The job folders and steps that are counted already; many paths may lead to one, as after averages."""
 
 
 def read_lineage(run_url: str, job: str = "", step: int | None = None) -> Lineage:
@@ -184,8 +186,9 @@ def _find_saved_step(folder: JobFolder, stretches: Sequence[Stretch] = ()) -> in
 
 
 def _visit(folder: JobFolder, step: int | None, lineage: Lineage) -> None:
-    if not is_job(folder.url):
+    if (folder.url, step) in lineage.visited or not is_job(folder.url):
         return
+    lineage.visited.add((folder.url, step))
     stretches = read_stretches(folder)
     if not stretches and not _is_tuning(folder):
         for name in _list_model_inputs(folder):

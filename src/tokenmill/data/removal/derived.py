@@ -1,6 +1,6 @@
 """Outputs that a removal cannot edit. They are released, so a job that needs one computes it again."""
 
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Set
 
 from tokenmill import storage
 from tokenmill.data.removal.files import RunFiles
@@ -65,10 +65,13 @@ def list_stale_tables(files: RunFiles) -> dict[str, list[tuple[str, str]]]:
     return {job: tables for job, tables in stale.items() if tables}
 
 
-def _descend(files: RunFiles, job: str, is_followed: Callable[[str], bool]) -> Iterator[str]:
-    for child in filter(is_followed, files.list_children(job)):
-        yield child
-        yield from _descend(files, child, is_followed)
+def _descend(files: RunFiles, job: str, is_followed: Callable[[str], bool]) -> list[str]:
+    """Return each descendant once, however many paths lead to it."""
+    found = [job]
+    for parent in found:
+        children = filter(is_followed, dict.fromkeys(files.list_children(parent)))
+        found += [child for child in children if child not in found]
+    return found[1:]
 
 
 def refuse_half_read(files: RunFiles, paths: Set[str]) -> None:

@@ -307,10 +307,17 @@ class Driver:
 
     def _has_failed(self, name: str) -> bool:
         """True if the job or one of its ancestors cannot continue."""
-        node = self.nodes[name]
-        if self._progress[name].lost or node.folder.is_cancelled() or node.folder.quarantined():
-            return True
-        return any(self._has_failed(parent) for parent in node.parents if parent not in self._complete)
+        # Each job is visited once, since the number of paths to it can be exponential in the recipe's depth.
+        seen = {name}
+        pending = [name]
+        while pending:
+            node = self.nodes[pending.pop()]
+            if self._progress[node.job.name].lost or node.folder.is_cancelled() or node.folder.quarantined():
+                return True
+            parents = [each for each in node.parents if each not in seen and each not in self._complete]
+            seen.update(parents)
+            pending += parents
+        return False
 
     def _is_alive(self, progress: JobProgress, launch: Launch) -> bool:
         """False if all heartbeats of a launch have expired and no task is still pending."""
