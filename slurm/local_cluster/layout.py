@@ -17,6 +17,8 @@ from profiles import PROFILES, Profile
 PORTS_PER_CLUSTER = 200
 MAX_NODES = 180
 _FIRST_NODE_PORT = 10
+_REAL_COUNTS = {"gpu": 520, "cpu": 256, "service": 4}
+"""Nodes of each kind with ``real_size``: enough for the largest shipped recipe at one GPU a node."""
 CHECKOUT = Path(__file__).resolve().parents[2]
 RULES = Path(__file__).resolve().with_name("rules")
 
@@ -77,6 +79,8 @@ class Cluster:
     """Folders of this machine that separate hosts see read-only, also below /home, /root or /tmp."""
     binds_own_name: bool = False
     """The machine's name resolves to 127.0.0.1, so SLURM's own options keep it on loopback."""
+    real_size: bool = False
+    """A centre's nodes have their real size and number hundreds, but have no slurmd, so that no job runs."""
 
     @property
     def rules(self) -> Profile:
@@ -109,7 +113,9 @@ class Cluster:
 
     @property
     def names(self) -> list[str]:
-        """Names of the nodes."""
+        """Names of the nodes that have a slurmd."""
+        if self.real_size:
+            return []
         return [f"n{i + 1}" for i in range(self.nodes)]
 
     @property
@@ -244,6 +250,27 @@ def _own_partitions(cluster: Cluster) -> str:
     )
 
 
+def _real_nodes_and_partitions(cluster: Cluster) -> str:
+    """Lines for cloud nodes that are powered down: slurmctld fits jobs to them, but never contacts them."""
+    rules = cluster.rules
+    lines = []
+    for name, kind, options in rules.own_partitions:
+        node = rules.real_nodes["gpu" if kind == "gpu" else "cpu"]
+        names = f"{kind}[1-{_REAL_COUNTS[kind]}]"
+        size = f"Sockets=1 CoresPerSocket={node.cpus // node.threads_per_core}"
+        size += f" ThreadsPerCore={node.threads_per_core} RealMemory={node.megabytes}"
+        if node.gpus:
+            size += f" Gres=gpu:{node.gpus}"
+        if rules.gpu_feature:
+            size += f" Features={rules.gpu_feature if kind == 'gpu' else 'cpu'}"
+        addresses = ",".join(["127.0.0.1"] * _REAL_COUNTS[kind])
+        port = cluster.port + _FIRST_NODE_PORT
+        lines.append(f"NodeName={names} {size} State=CLOUD Port={port} NodeAddr={addresses}\n")
+        share = f"DefMemPerCPU={node.megabytes // node.cpus}"
+        lines.append(f"PartitionName={name} Nodes={names} PreemptMode=OFF {share} {options}\n")
+    return "".join(lines)
+
+
 def _partitions(cluster: Cluster) -> str:
     if cluster.rules.own_partitions:
         return _own_partitions(cluster)
@@ -269,6 +296,11 @@ def slurm_conf(cluster: Cluster) -> str:
     settings |= {"Prolog": cluster.mounted / "etc/prolog.sh"} if cluster.rules.has_prolog else {}
     if cluster.rules.submit_filter:
         settings["JobSubmitPlugins"] = "lua"
+    if cluster.real_size:
+        settings |= {"SuspendProgram": "/bin/true", "ResumeProgram": "/bin/true", "SuspendTime": 3600}
+        settings["SelectTypeParameters"] = "CR_Core_Memory"
+        settings["PrivateData"] = "cloud"  # sinfo 22.05 hides such nodes without it
+        return _lines(settings) + _real_nodes_and_partitions(cluster)
     return _lines(settings) + _nodes(cluster) + _partitions(cluster)
 
 
@@ -300,6 +332,8 @@ def database_changes(cluster: Cluster) -> list[str]:
     changes = ["add cluster tokenmill"]
     for name, limits in cluster.rules.qos.items():
         changes.append(f"modify qos normal set {limits}" if name == "normal" else f"add qos {name} {limits}")
+        if cluster.real_size:  # a job beyond a limit would otherwise be queued, and look like any other
+            changes.append(f"modify qos {name} set Flags=DenyOnLimit")
     users = ",".join(sorted({cluster.user, cluster.member or cluster.user}))
     for name, options in cluster.rules.accounts.items():
         changes += [f"add account {name}", f"add user {users} account={name} {options}"]
@@ -308,7 +342,7 @@ def database_changes(cluster: Cluster) -> list[str]:
 
 def gres_conf(cluster: Cluster) -> str:
     """Text of gres.conf; with devices, SLURM sets CUDA_VISIBLE_DEVICES."""
-    if not cluster.gpus:
+    if not cluster.gpus or cluster.real_size:
         return ""
     device = f" File={cluster.gpu_device}[0-{cluster.gpus - 1}]" if cluster.gpu_device else ""
     kind = f" Type={cluster.rules.gpu_type}" if cluster.rules.gpu_type else ""

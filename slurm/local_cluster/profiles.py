@@ -13,6 +13,15 @@ class Partition(NamedTuple):
     options: str
 
 
+class NodeType(NamedTuple):
+    """The size of a centre's nodes, as SLURM counts it."""
+
+    cpus: int
+    megabytes: int
+    gpus: int = 0
+    threads_per_core: int = 1
+
+
 @dataclass(frozen=True, kw_only=True)
 class Profile:
     """Rules like those of a real site."""
@@ -41,6 +50,8 @@ class Profile:
     """Program of SLURM that is replaced by the script of its name in ``rules``."""
     gpu_type: str = ""
     """Type of the GPUs."""
+    real_nodes: dict[str, NodeType] = field(default_factory=dict)
+    """The nodes of ``--real-size``, by their kind in ``Partition.nodes``; service nodes are like cpu's."""
     options: dict[str, object] = field(default_factory=dict)
     """Options of ``start`` that it implies."""
 
@@ -82,6 +93,10 @@ PROFILES = {
     "whole-node": Profile(partitions=f" {_WHOLE}", options={"accounting": True}),
     "jean-zay": Profile(
         settings=_ENFORCED,
+        real_nodes={
+            "cpu": NodeType(80, 160_000, threads_per_core=2),
+            "gpu": NodeType(192, 480_000, 4, threads_per_core=2),
+        },
         own_partitions=(
             Partition("cpu_p1", "cpu", "Default=YES MaxTime=100:00:00 AllowAccounts=project@cpu"),
             Partition("gpu_p6", "gpu", "MaxTime=100:00:00 AllowAccounts=project@h100"),
@@ -102,6 +117,7 @@ PROFILES = {
     ),
     "alps": Profile(
         settings=_ENFORCED,
+        real_nodes={"gpu": NodeType(288, 460_000, 4)},
         own_partitions=(Partition("normal", "gpu", f"Default=YES MaxTime=12:00:00 MaxNodes=128 {_WHOLE}"),),
         accounts={"project": ""},
         wrapper="srun",
@@ -109,6 +125,10 @@ PROFILES = {
     ),
     "lumi": Profile(
         settings=_ENFORCED,
+        real_nodes={
+            "cpu": NodeType(256, 229_376, threads_per_core=2),
+            "gpu": NodeType(112, 491_520, 8, threads_per_core=2),
+        },
         own_partitions=(
             Partition("standard", "cpu", f"MaxTime=2-0 MaxNodes=512 QOS=standard {_WHOLE}"),
             Partition("standard-g", "gpu", f"MaxTime=2-0 MaxNodes=1024 QOS=standard-g {_WHOLE}"),
@@ -124,17 +144,26 @@ PROFILES = {
     ),
     "leonardo": Profile(
         settings=_ENFORCED,
+        real_nodes={"cpu": NodeType(112, 494_000), "gpu": NodeType(32, 494_000, 4)},
         own_partitions=(
             Partition("dcgp_usr_prod", "cpu", "MaxTime=1-0 QOS=dcgp AllowAccounts=project_0"),
             Partition("boost_usr_prod", "gpu", "MaxTime=1-0 AllowAccounts=project"),
             Partition("lrd_all_serial", "service", "Default=YES MaxTime=4:00:00 MaxNodes=1"),
         ),
-        qos={"dcgp": "MaxTRESPerJob=node=16 MaxSubmitJobsPerUser=1000"},
-        accounts={"project": "", "project_0": ""},
+        qos={
+            "dcgp": "MaxTRESPerJob=node=16 MaxSubmitJobsPerUser=1000",
+            "normal": "MaxTRESPerJob=node=64",
+            "boost_qos_bprod": "MinTRESPerJob=node=65 MaxTRESPerJob=node=256",
+        },
+        accounts={"project": "qos=normal,boost_qos_bprod DefaultQOS=normal", "project_0": ""},
         options=_CENTRE | {"gpus": 4},
     ),
     "nersc": Profile(
         settings=_ENFORCED,
+        real_nodes={
+            "cpu": NodeType(256, 487_802, threads_per_core=2),
+            "gpu": NodeType(128, 229_902, 4, threads_per_core=2),
+        },
         own_partitions=(
             Partition("regular_cpu", "cpu", f"Default=YES AllowAccounts=project {_WHOLE}"),
             Partition("regular_gpu", "gpu", f"AllowAccounts=project_g {_WHOLE}"),
@@ -148,6 +177,7 @@ PROFILES = {
     ),
     "tacc": Profile(
         settings=_ENFORCED,
+        real_nodes={"cpu": NodeType(144, 237_000), "gpu": NodeType(72, 116_000)},
         own_partitions=(
             Partition("gg", "cpu", f"QOS=gg {_WHOLE}"),
             Partition("gh", "gpu", f"QOS=gh {_WHOLE}"),

@@ -66,6 +66,8 @@ class Cluster:
     """Its rules, see slurm/local_cluster/profiles.py."""
     member: str = ""
     """A further user of the profile's accounts."""
+    real_size: bool = False
+    """With a centre's real nodes, for which jobs are queued but never run."""
 
     @property
     def environment(self) -> dict[str, str]:
@@ -80,6 +82,7 @@ class Cluster:
         command += ["--max-array-size", "11", "--slurmd-timeout", str(SLURMD_TIMEOUT)]
         command += ["--message-timeout", str(MESSAGE_TIMEOUT), "--profile", self.profile]
         command += ["--accounting"] if self.accounting else []
+        command += ["--real-size"] if self.real_size else []
         command += ["--member", self.member]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=900)
         return "" if done.returncode == 0 else done.stderr.strip()
@@ -207,6 +210,7 @@ def running_cluster(
     existing: Path | None = None,
     nodes: int = 4,
     member: str = "",
+    real_size: bool = False,
 ) -> Iterator[Cluster]:
     """A new cluster that is removed on exit, or the one that is running in the folder ``existing``."""
     if existing:
@@ -216,7 +220,12 @@ def running_cluster(
     if member:
         folder.chmod(0o711)  # the member's commands read the configuration
     cluster = Cluster(
-        folder=folder / "lab", profile=profile, accounting=accounting, nodes=nodes, member=member
+        folder=folder / "lab",
+        profile=profile,
+        accounting=accounting,
+        nodes=nodes,
+        member=member,
+        real_size=real_size,
     )
     try:
         if problem := cluster.start():
