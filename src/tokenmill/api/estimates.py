@@ -35,7 +35,7 @@ from tokenmill.executors.planning.estimate import (
 from tokenmill.executors.planning.forecast import Forecast
 from tokenmill.executors.planning.groups import list_pairs
 from tokenmill.executors.planning.hardware import Hardware, read_run_hardware
-from tokenmill.executors.planning.shortages import describe_shortages
+from tokenmill.executors.planning.shortages import describe_refusals
 from tokenmill.executors.ports import role_of_entry
 from tokenmill.executors.record.files import has_manifest, is_run
 from tokenmill.executors.sources import Source
@@ -184,7 +184,7 @@ def _refuse_shortages(recipe: Recipe, run_dir: str, executor: Executor) -> None:
     for job in recipe.in_order():
         if job.workload is not None:
             with contextlib.suppress(InputError):  # the driver reports a missing input, with its job
-                lines += describe_shortages(job, forecast.size(job.name), executor)
+                lines += describe_refusals(job, forecast.size(job.name), executor)
     if lines:
         raise SubmissionError(
             "a job cannot finish within the cluster's limits",

@@ -61,6 +61,8 @@ class TaskCeiling:
     """The most that one task of an array can get; what is not known is infinite."""
 
     memory_bytes: float = math.inf
+    is_memory_fixed: bool = False
+    """Whether the user has chosen that memory, by a flag of the site."""
     seconds: float = math.inf
     time_source: str = ""
     """The limit behind ``seconds``, such as "partition cpu"."""

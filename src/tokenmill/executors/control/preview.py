@@ -19,6 +19,7 @@ __all__ = ["JobPreview", "preview_recipe"]
 
 PREVIEW_TOKEN = "0" * 8
 """Placeholder for the launch token in scripts."""
+_MINUTES = re.compile(r"^#SBATCH --time=([1-9]\d*)$", re.MULTILINE)
 _ARRAY = re.compile(r"^#SBATCH --array=0-(\d+)", re.MULTILINE)
 
 
@@ -99,6 +100,8 @@ def _with_quotes(preview: JobPreview, launch: Launch, executor: QuotesScripts) -
     if preview.group:  # its request is already that of the allocation
         return replace(preview, quotes=tuple(quotes))
     seconds = asked.segments * asked.time_seconds
+    if minutes := _MINUTES.search(preview.scripts[0]):  # a gang may be split into shorter submissions
+        seconds = min(seconds, asked.segments * 60 * int(minutes[1]))
     charge = sum((quote.charge(quote.num_jobs * seconds) for quote in quotes), BilledHours())
     return replace(preview, quotes=tuple(quotes), core_hours=charge.core_hours, gpu_hours=charge.gpu_hours)
 

@@ -26,6 +26,17 @@ def describe_shortages(job: Job, size: JobSize, executor: Executor) -> list[str]
     return [line for line in lines if line]
 
 
+def describe_refusals(job: Job, size: JobSize, executor: Executor) -> list[str]:
+    """As ``describe_shortages``, but an estimate does not overrule the memory that a site's flag names."""
+    if _is_memory_fixed(job, executor):
+        job = replace(job, sized=tuple(name for name in job.sized if name != "memory_bytes"))
+    return describe_shortages(job, size, executor)
+
+
+def _is_memory_fixed(job: Job, executor: Executor) -> bool:
+    return isinstance(executor, HasLimitPolicy) and executor.limit_policy.find_ceiling(job).is_memory_fixed
+
+
 def _describe_memory(job: Job, size: JobSize, executor: Executor) -> str:
     if job.workload is None or "memory_bytes" not in job.sized:
         return ""
@@ -35,8 +46,11 @@ def _describe_memory(job: Job, size: JobSize, executor: Executor) -> str:
         return ""
     text = (
         f"each task of {job.name} is expected to need {units.size(needed)} of memory, and "
-        f"can get at most {units.size(limit)}; run the input in parts, or on larger nodes"
+        f"can get at most {units.size(limit)}"
     )
+    if _is_memory_fixed(job, executor):
+        return f"{text}; raise or remove the flag for memory in the site's file"
+    text += "; run the input in parts, or on larger nodes"
     if executor.queues:
         text += f"; to try anyway, --set jobs.{job.name}.resources.memory_bytes={limit}"
     return text

@@ -34,6 +34,7 @@ from tokenmill.executors.backends.slurm.policy.requests import (
 )
 from tokenmill.executors.backends.slurm.policy.shortening import JobShortener
 from tokenmill.executors.backends.slurm.policy.user_limits import UserLimits, seconds_of, with_stated_limits
+from tokenmill.executors.backends.slurm.request import fixes_memory
 from tokenmill.executors.backends.slurm.script import LaunchChunk
 from tokenmill.executors.backends.slurm.shape import count_needed_nodes
 from tokenmill.executors.backends.slurm.time_limits import find_time_limit
@@ -119,8 +120,13 @@ class RunPolicy:
 
     def find_ceiling(self, job: Job) -> TaskCeiling:
         """As ``LimitPolicy.find_ceiling``."""
-        seconds = seconds_of(str(self._site.for_job(job.resources).flags.get("time", "")))
-        ceiling = TaskCeiling(seconds=seconds, time_source=f"the flag time of site {self._site.name}")
+        site = self._site.for_job(job.resources)
+        seconds = seconds_of(str(site.flags.get("time", "")))
+        ceiling = TaskCeiling(
+            is_memory_fixed=fixes_memory(site, has_gpus=job.resources.gpus > 0),
+            seconds=seconds,
+            time_source=f"the flag time of site {site.name}",
+        )
         with on_cluster(find_route(job, self._site)), contextlib.suppress(SubmissionError):
             facts = self._facts()
             ceiling = replace(ceiling, memory_bytes=find_max_memory(self._site, facts, job.resources))

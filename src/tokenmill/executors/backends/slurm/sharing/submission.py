@@ -9,7 +9,7 @@ from tokenmill import storage
 from tokenmill.errors import QueueFullError, SubmissionError
 from tokenmill.executors.backends.slurm.billing.quotes import record_quotes
 from tokenmill.executors.backends.slurm.client import submit
-from tokenmill.executors.backends.slurm.limits import ClusterFacts, allowed_seconds
+from tokenmill.executors.backends.slurm.limits import ClusterFacts, allowed_seconds, fitted
 from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize, PackingRules
 from tokenmill.executors.backends.slurm.packing.choice import find_rules
 from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
@@ -202,11 +202,15 @@ class SlurmGroups:
         ]
         with on_cluster(find_route(first.asked, executor.site)):
             site = executor.fitted_site.for_job(first.asked)
+            sized = [
+                replace(each, resources=fitted(each.asked, executor.site, self._cluster()))
+                for each in launches
+            ]
         request = GroupRequest(
             launches=[first, *others[1:]],
             site=site,
             num_nodes=group.num_nodes,
-            node=_size_node(group, launches, rules.node),
+            node=_size_node(group, sized, rules.node),
             time_seconds=int(min(group.time_seconds, max_seconds, site.find_max_seconds(group.num_nodes))),
         )
         parent_ids = dict.fromkeys(
