@@ -146,12 +146,11 @@ def show_plan(
     hours = sum(preview.core_hours for preview in previews)
     site = site_of(executor)
     cost = hours * site.core_hour_cost + sum(preview.gpu_hours for preview in previews) * site.gpu_hour_cost
-    limits = executor.limits() if isinstance(executor, DescribesQueue) else []
     slowdowns = describe_task_limits(recipe) + describe_reading_times(recipe, previews)
     sizes = {preview.name: preview.size for preview in previews if preview.name not in skipped}
     to_do = [job for job in recipe.jobs if job.name in sizes]
     shortages = [line for job in to_do for line in describe_shortages(job, sizes[job.name], executor)]
-    limits += [*slowdowns, *(f"warning: {line}" for line in shortages)]
+    limits = _list_limits(executor, slowdowns, shortages)
     estimates = estimate_imports(recipe, skipped) | predicted
     summary = summarize_plan(recipe, previews, estimates, executor, storage.absolute(run_dir))
     stops = (*summary.stops, *_find_other_stops(recipe, run_dir, executor, shortages))
@@ -183,6 +182,11 @@ def show_plan(
     return RunPlan(
         jobs=by_name, estimates=value["outlooks"], core_hours=hours, cost=cost, summary=value["summary"]
     )
+
+
+def _list_limits(executor: Executor, slowdowns: Sequence[str], shortages: Sequence[str]) -> list[str]:
+    of_queue = executor.limits() if isinstance(executor, DescribesQueue) else []
+    return [*of_queue, *slowdowns, *(f"warning: {line}" for line in shortages)]
 
 
 def _plain_budget_and_sweep(recipe: Recipe) -> dict[str, Any]:

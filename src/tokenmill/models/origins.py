@@ -48,6 +48,8 @@ class KnownModel:
     """The number of positions that it was trained on; 0: unknown."""
     has_new_tokens: bool = False
     """Whether tokens were added to it that no training has seen yet."""
+    has_16_bit_weights: bool = False
+    """Whether it was published in 16 bits, which its import keeps on disk."""
 
     @property
     def config(self) -> TransformerConfig | None:
@@ -104,7 +106,7 @@ def _read_files(
     new in each plan, so a later plan reads the files again.
     """
     # Deferred: the tables of all model families would slow down plans that read no model.
-    from tokenmill.models.stored import find_model, load_own_tokenizer, read_model
+    from tokenmill.models.stored import find_model, has_16_bit_weights, load_own_tokenizer, read_model
 
     stored = find_model(dict(files))
     if stored is None:
@@ -133,6 +135,7 @@ def _read_files(
         tokenizer=tokenizer,
         seq_len=summary.seq_len,
         has_new_tokens=summary.has_new_tokens,
+        has_16_bit_weights=has_16_bit_weights(stored),
     )
 
 

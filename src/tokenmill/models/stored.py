@@ -164,7 +164,8 @@ def has_16_bit_weights(model: StoredModel) -> bool:
     if model.kind != "huggingface":
         return False
     content = read_hf_config(model.url)
-    values = {**content, **(content.get("text_config") or {})}
+    text = content.get("text_config")
+    values = content | text if isinstance(text, dict) else content
     dtype = values.get("dtype") or values.get("torch_dtype")  # transformers has renamed the key
     return dtype in ("bfloat16", "float16") and not values.get("quantization_config")
 

@@ -72,16 +72,12 @@ def estimate_import(job: Job, origins: Mapping[str, InputOrigin]) -> JobEstimate
     if role.name != "import":
         return None
     from tokenmill.models.origins import model_at
-    from tokenmill.models.stored import find_model, has_16_bit_weights
 
     model = model_at(origins.get(role.model_from))
     if model is None or model.config is None:
         return None
     num_bytes = model.config.num_parameters * (2 if job.config.get("dtype") == "bfloat16" else 4)
-    disk_bytes = num_bytes
-    stored = find_model(origins[role.model_from].files())
-    if stored is not None and has_16_bit_weights(stored):
-        disk_bytes = 2 * model.config.num_parameters
+    disk_bytes = 2 * model.config.num_parameters if model.has_16_bit_weights else num_bytes
     return JobEstimate(tables=(), values={}, model_bytes=num_bytes, disk_bytes=disk_bytes)
 
 
