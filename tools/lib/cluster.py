@@ -79,10 +79,10 @@ class Cluster:
         """Start dead daemons and resume nodes that are DOWN; returns the error, or an empty string."""
         command = [sys.executable, str(CLUSTER / "start"), "--folder", str(self.folder)]
         command += ["--nodes", str(self.nodes)]
-        command += ["--max-array-size", "11", "--slurmd-timeout", str(SLURMD_TIMEOUT)]
+        command += ["--slurmd-timeout", str(SLURMD_TIMEOUT)]
         command += ["--message-timeout", str(MESSAGE_TIMEOUT), "--profile", self.profile]
         command += ["--accounting"] if self.accounting else []
-        command += ["--real-size"] if self.real_size else []
+        command += ["--real-size"] if self.real_size else ["--max-array-size", "11"]
         command += ["--member", self.member]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=900)
         return "" if done.returncode == 0 else done.stderr.strip()
