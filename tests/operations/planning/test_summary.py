@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import pty
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -18,12 +19,15 @@ from tokenmill.cli import app
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.frozen.snapshot import Snapshot, estimate_snapshot_bytes
+from tokenmill.executors.job import Job
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.training_status import TrainingStatus
 from tokenmill.operations.goodput import Attempt, AttemptHistory
 from tokenmill.operations.planning.summary import PlanSummary
 from tokenmill.operations.planning.summary_text import format_summary
+from tokenmill.recipes.role_checks import estimate_import
 
 OWN = ("own-model", "--run-dir=run", "--set=inputs.documents=texts.jsonl")
 DATA = ("data.yaml", "--run-dir=run")
@@ -292,3 +296,28 @@ def test_an_imported_model_has_the_size_of_its_new_dtype(dtype: str) -> None:
     planned = summary(*DATA)["disk_bytes"]
     piped("run", *DATA, "--executor=local", "--quiet")
     assert planned == pytest.approx(bytes_in("run/jobs"), rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("stated", "weight_bytes"), [({"dtype": "bfloat16"}, 2), ({"torch_dtype": "float16"}, 2), ({}, 4)]
+)
+def test_an_import_keeps_16_bits_on_disk(stated: dict[str, str], weight_bytes: int) -> None:
+    sizes = {"hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
+    sizes |= {"max_position_embeddings": 64, "rms_norm_eps": 1e-5}
+    Path("config.json").write_text(json.dumps({"model_type": "llama", "vocab_size": 99, **sizes, **stated}))
+    job = Job(name="a", entry="tokenmill.training.checkpointing.pretrained.run_import")
+    origin = InputOrigin(files=lambda: {"config.json": storage.absolute("config.json")})
+    estimate = estimate_import(job, {"model": origin})
+    assert 4 * estimate.disk_bytes == weight_bytes * estimate.model_bytes
+
+
+@pytest.mark.usefixtures("fake_slurm")
+def test_a_shard_beyond_the_time_limit_stops_plan_and_run_until_it_is_split() -> None:
+    Path("site.yaml").write_text("max_time_seconds: 3600")
+    write_recipe(["a"], workload={"seconds_per_gb": 10**9})
+    [stop] = summary(*DATA, *SLURM)["stops"]
+    refused = CliRunner().invoke(app, ["run", *DATA, *SLURM, "--detach"])
+    assert refused.exit_code
+    assert stop in refused.stderr
+    fixes = re.findall(r"--set ([\w.]+=\d+)", stop)
+    assert [summary(*DATA, *SLURM, "--set", fix)["stops"] for fix in fixes] == [[], []]

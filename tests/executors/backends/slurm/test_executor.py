@@ -181,6 +181,21 @@ def test_a_refused_submission_says_why(programs: Path) -> None:
         slurm_client.submit("tokenmill-x-1-c0", "/x/job.sbatch", "x")
 
 
+@pytest.mark.parametrize(
+    ("words", "record"),
+    [("Batch job submission failed:", "77|FAILED|None"), ("a wrapper says:", "77|FAILED|BadConstraints")],
+)
+def test_the_record_of_a_refused_job_is_no_submission(
+    programs: Path, monkeypatch: pytest.MonkeyPatch, words: str, record: str
+) -> None:
+    monkeypatch.setattr(slurm_client, "_PAUSE_SECONDS", 0.0)
+    reason = "Requested node configuration is not available"
+    fake(programs, "sbatch", f"echo 'sbatch: error: {words} {reason}' >&2; exit 1")
+    fake(programs, "squeue", f"echo '{record}'")
+    with pytest.raises(SubmissionError, match=reason):
+        slurm_client.submit("tokenmill-x-1-c0", "/x/job.sbatch", "x")
+
+
 def test_sbatch_sees_the_named_variables_alone_and_exports_all(
     programs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

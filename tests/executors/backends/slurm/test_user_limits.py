@@ -25,6 +25,7 @@ from tokenmill.executors.backends.slurm.policy.requests import find_smallest_req
 from tokenmill.executors.backends.slurm.policy.user_limits import QOS_COLUMNS
 from tokenmill.executors.job import GangPart, Job, Resources, Sharding
 from tokenmill.executors.launch import Launch
+from tokenmill.executors.sites.section import SiteSection
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.stop import find_seconds_left
 from tokenmill.executors.submissions import warn_once
@@ -299,3 +300,10 @@ def test_the_deadline_is_that_of_the_granted_time(slurm, tmp_path, monkeypatch):
     assert find_seconds_left(str(tmp_path)) == 90_005
     monkeypatch.setenv("SLURM_JOB_END_TIME", str(int(time.time()) + 6000))
     assert 5000 < find_seconds_left(str(tmp_path)) <= 6000
+
+
+def test_a_section_whose_qos_takes_the_job_is_offered(slurm):
+    slurm.qos["normal"] = {"maxtres": "node=1"}
+    sections = {"far": SiteSection(partition="free", qos="other"), "large": SiteSection(qos="other")}
+    [line] = policy(sections=sections).describe_problems([gang()])
+    assert line.endswith("--set jobs.a.resources.section=large")

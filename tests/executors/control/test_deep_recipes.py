@@ -1,0 +1,39 @@
+"""Walks of a recipe visit each job once, though every round of sampling and training doubles the paths."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+from tokenmill.api.estimates import _find_vocab_size
+from tokenmill.data.removal.derived import _descend
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.job import Job, Recipe, Sharding
+from tokenmill.executors.ledger import JobFolder
+
+NAMES = [f"j{number}" for number in range(20)]
+PARENTS = {name: tuple(NAMES[:number][-2:]) for number, name in enumerate(NAMES)}
+
+
+def test_the_driver_asks_about_each_ancestor_once(tmp_path, monkeypatch):
+    calls = []
+    monkeypatch.setattr(JobFolder, "is_cancelled", lambda folder: bool(calls.append(folder)))
+    whole = Sharding(mode="whole")
+    jobs = [Job(name=name, entry="entries.numbered", after=PARENTS[name], sharding=whole) for name in NAMES]
+    run_recipe(Recipe(name="r", inputs={}, jobs=tuple(jobs)), str(tmp_path / "run"), LocalExecutor())
+    assert len(calls) < 2 * len(NAMES) ** 3
+
+
+def test_the_search_for_a_vocabulary_asks_each_job_once():
+    option = Mock(return_value=0)
+    role = SimpleNamespace(name="tokenizer")
+    origins = {}
+    for name, parents in PARENTS.items():
+        inputs = {parent: origins[parent] for parent in parents}
+        origins[name] = SimpleNamespace(job=name, role=role, option=option, inputs=inputs)
+    assert _find_vocab_size({"model": origins[NAMES[-1]]}) == 0
+    assert option.call_count == len(NAMES)
+
+
+def test_a_removal_lists_each_descendant_once():
+    files = SimpleNamespace(list_children=lambda job: [name for name in NAMES if job in PARENTS[name]])
+    assert list(_descend(files, NAMES[0], lambda _: True)) == NAMES[1:]
