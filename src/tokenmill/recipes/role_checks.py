@@ -67,7 +67,7 @@ def estimate_job(function: _Entry, config: Any, request: Callable[[], EstimateRe
 
 
 def estimate_import(job: Job, origins: Mapping[str, InputOrigin]) -> JobEstimate | None:
-    """Return the size of an imported model, which has the job's dtype and not that of its source."""
+    """Return the size of an imported model, which on disk keeps the 16 bits of its source."""
     role = role_of_entry(job.entry)
     if role.name != "import":
         return None
@@ -77,7 +77,8 @@ def estimate_import(job: Job, origins: Mapping[str, InputOrigin]) -> JobEstimate
     if model is None or model.config is None:
         return None
     num_bytes = model.config.num_parameters * (2 if job.config.get("dtype") == "bfloat16" else 4)
-    return JobEstimate(tables=(), values={}, model_bytes=num_bytes, disk_bytes=num_bytes)
+    disk_bytes = 2 * model.config.num_parameters if model.has_16_bit_weights else num_bytes
+    return JobEstimate(tables=(), values={}, model_bytes=num_bytes, disk_bytes=disk_bytes)
 
 
 def _role_checker(function: _Entry) -> Checker | None:

@@ -28,6 +28,7 @@ from tokenmill.executors.backends.slurm.obstacles.dependents import mark_preempt
 from tokenmill.executors.backends.slurm.obstacles.history import was_started
 from tokenmill.executors.backends.slurm.packing import choice
 from tokenmill.executors.backends.slurm.packing.arithmetic import Packing
+from tokenmill.executors.backends.slurm.packing.nodes import find_offers
 from tokenmill.executors.backends.slurm.placement.clusters import current_cluster, on_cluster
 from tokenmill.executors.backends.slurm.placement.routing import (
     find_route,
@@ -48,7 +49,7 @@ from tokenmill.executors.backends.slurm.script import (
 from tokenmill.executors.backends.slurm.shape import count_needed_nodes, find_partitions, with_shape
 from tokenmill.executors.backends.slurm.sharing.submission import SlurmGroups
 from tokenmill.executors.backends.slurm.states import obstacle_of
-from tokenmill.executors.backends.slurm.time_limits import check_time_limits
+from tokenmill.executors.backends.slurm.time_limits import check_time_limits, within_time_limit
 from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.control.sharing import GroupSubmitter
 from tokenmill.executors.frozen.launches import LaunchCode
@@ -173,6 +174,7 @@ class SlurmExecutor(SlurmQueue):
         resources = limits.fitted(launch.asked, site, cluster)
         if job.layout == "gang":
             resources = with_shape(resources, job.name, site, cluster)
+            resources = within_time_limit(job, resources, site, cluster)
         num_needed = self._count_nodes(launch, resources) if launch.exclude else 1
         exclude = self.affordable_exclusions(resources, launch.exclude, num_needed=num_needed)
         return replace(launch, resources=resources, exclude=exclude)
@@ -283,9 +285,9 @@ class SlurmExecutor(SlurmQueue):
         view = self._view(launch)
         snapshot = self.code.snapshot(launch)
         chunk = choice.with_pool(chunk, launch.asked, self.site, self._cluster)
-        script = batch_script(
-            self._fitted(launch), chunk, self.fitted_site, parent_ids, previous, view, snapshot
-        )
+        fitted = self._fitted(launch)
+        chunk = replace(chunk, offers=find_offers(self.site, self._cluster, fitted.asked))
+        script = batch_script(fitted, chunk, self.fitted_site, parent_ids, previous, view, snapshot)
         return self.limit_policy.shortener.shorten(script, launch, chunk)
 
     def _view(self, launch: Launch) -> HostView | None:

@@ -9,7 +9,7 @@ from tokenmill import storage
 from tokenmill.errors import QueueFullError, SubmissionError
 from tokenmill.executors.backends.slurm.billing.quotes import record_quotes
 from tokenmill.executors.backends.slurm.client import submit
-from tokenmill.executors.backends.slurm.limits import ClusterFacts, allowed_seconds
+from tokenmill.executors.backends.slurm.limits import ClusterFacts, allowed_seconds, fitted
 from tokenmill.executors.backends.slurm.packing.arithmetic import NodeSize, PackingRules
 from tokenmill.executors.backends.slurm.packing.choice import find_rules
 from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
@@ -18,7 +18,7 @@ from tokenmill.executors.backends.slurm.policy.checks import can_ever_start
 from tokenmill.executors.backends.slurm.policy.maintenance import find_min_seconds
 from tokenmill.executors.backends.slurm.policy.requests import read_requests
 from tokenmill.executors.backends.slurm.policy.run_policy import RunPolicy
-from tokenmill.executors.backends.slurm.script import sets_shape
+from tokenmill.executors.backends.slurm.request import sets_shape
 from tokenmill.executors.backends.slurm.shape import choose_tasks_per_node
 from tokenmill.executors.backends.slurm.sharing.room import place_tasks
 from tokenmill.executors.backends.slurm.sharing.script import MODULE, GroupRequest
@@ -136,7 +136,10 @@ class SlurmGroups:
         """Return whether the limits allow a group, which is longer or wider than each of its jobs."""
         site = self._executor.site
         resources = jobs[group.jobs[0]].node.job.resources
-        script = self.preview(group, jobs)[0]
+        request, script = self._build(group, jobs)
+        longest = max(each.asked.time_seconds for each in request.launches)
+        if longest > request.site.find_max_seconds(group.num_nodes):
+            return False
         with on_cluster(find_route(resources, site)):
             return can_ever_start(read_requests(script, resources, site, self._cluster()))
 
@@ -199,12 +202,16 @@ class SlurmGroups:
         ]
         with on_cluster(find_route(first.asked, executor.site)):
             site = executor.fitted_site.for_job(first.asked)
+            sized = [
+                replace(each, resources=fitted(each.asked, executor.site, self._cluster()))
+                for each in launches
+            ]
         request = GroupRequest(
             launches=[first, *others[1:]],
             site=site,
             num_nodes=group.num_nodes,
-            node=_size_node(group, launches, rules.node),
-            time_seconds=int(min(group.time_seconds, max_seconds)),
+            node=_size_node(group, sized, rules.node),
+            time_seconds=int(min(group.time_seconds, max_seconds, site.find_max_seconds(group.num_nodes))),
         )
         parent_ids = dict.fromkeys(
             job_id for parent in first.after for job_id in executor.awaited_ids(parent)
