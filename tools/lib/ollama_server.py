@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from lib.s3_servers import free_ports
+from lib.s3_servers import reserve_ports
 
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -74,7 +74,7 @@ class Ollama:
 @contextlib.contextmanager
 def serve(home: Path) -> Iterator[Ollama]:
     """Run a server. Its proxy is a port of ours that accepts nothing, so no request leaves the machine."""
-    with socket.socket() as closed, (home / "ollama.log").open("w") as log:
+    with socket.socket() as closed, reserve_ports(1) as [port], (home / "ollama.log").open("w") as log:
         closed.bind(("127.0.0.1", 0))
         proxy = f"http://127.0.0.1:{closed.getsockname()[1]}"
         environment = {
@@ -83,7 +83,7 @@ def serve(home: Path) -> Iterator[Ollama]:
             "HTTPS_PROXY": proxy,
             "HTTP_PROXY": proxy,
         }
-        environment |= {"OLLAMA_HOST": f"127.0.0.1:{free_ports(1)[0]}", "OLLAMA_NO_CLOUD": "1"}
+        environment |= {"OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_NO_CLOUD": "1"}
         environment["OLLAMA_MAX_LOADED_MODELS"] = "1"
         with subprocess.Popen(["ollama", "serve"], env=environment, stdout=log, stderr=log) as server:
             try:

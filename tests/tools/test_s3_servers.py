@@ -1,0 +1,17 @@
+"""The ports of the servers that tests start."""
+
+import socket
+import sys
+
+import pytest
+from lib.s3_servers import reserve_ports
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a server share a bound port")
+def test_a_reserved_port_stays_taken_and_its_server_can_listen():
+    with reserve_ports(1) as [port], socket.socket() as other:
+        address = ("127.0.0.1", port)
+        with pytest.raises(OSError, match="in use"):
+            other.bind(address)
+        with socket.create_server(address), socket.create_connection(address):
+            pass
