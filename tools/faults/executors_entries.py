@@ -27,6 +27,8 @@ class UpperConfig:
     """Name of a variable whose value is printed, logged, and part of the error at ``fail_on``."""
     slow_factor: float = 1.0
     """The process that makes the file ``flag`` sleeps so many times longer; all others as they should."""
+    is_held: bool = False
+    """Every shard waits in the middle of its output while the file ``flag`` exists."""
 
 
 def lines_of(task: Task, name: str) -> list[str]:
@@ -61,6 +63,8 @@ def upper(config: UpperConfig, task: Task) -> None:
     with task.output(f"lines/{task.shard_name}.txt") as file:
         file.write(_capitals(config, lines[:middle]))
         time.sleep(config.seconds * _factor(config))
+        while config.is_held and Path(config.flag).exists():
+            time.sleep(0.1)
         file.write(_capitals(config, lines[middle:]))
     task.counters.add("lines", len(lines))
 

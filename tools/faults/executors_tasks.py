@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from faults.executors_harness import (
+    END_SECONDS,
     LINES,
     Case,
     Result,
@@ -58,22 +59,26 @@ def failing_shard(world: World, seed: int) -> Result:
 
 
 def killed_tasks(world: World, seed: int) -> Result:
-    """Row 3: kill -9 of tasks at random moments."""
+    """Row 3: kill -9 of one task before any shard is done, and of others at random moments."""
     rng = random.Random(seed)
     shards = 40 if world.small else 100
     slurm = world.executor == "slurm"
     shape = Shape(shards=shards, tasks=0 if slurm else 4, seconds=1.5 if slurm else 0.3)
     result = Result(row=3, fault=f"kill -9 of {shards // 10} tasks of {shards} shards", seed=seed)
-    case = world.case("kills", shape)
+    case = world.case("kills", shape, is_held=True)
+    case.flag.touch()  # on a busy machine, the run could else end before this process has found a task
     driver = case.start()
-    wait_until(lambda: len(case.workers()) > 1)
+    wait_until(lambda: bool(case.attempts()) and len(case.workers()) > 1, END_SECONDS)
     max_alive = 0
-    for moment in moments(rng, shards // 10):
+    for moment in (0.0, *moments(rng, shards // 10 - 1)):
         wait_for_moment(case, rng, moment)
+        # SLURM starts tasks in waves, between which none is alive.
+        wait_until(lambda: bool(case.workers() or case.job().manifest()))
         workers = case.workers()
         max_alive = max(max_alive, len(workers))
         if workers and not case.job().manifest():
             result.injected += kill(rng.choice(workers).pid)
+        case.flag.unlink(missing_ok=True)
     finish(result, case, driver)
     result.allowed = result.injected + max_alive
     result.expect(result.injected > 0, "no task was killed")
