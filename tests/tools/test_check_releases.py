@@ -124,7 +124,7 @@ def test_a_broken_promise_is_found(tmp_path, kind):
 @pytest.mark.slow
 def test_a_clone_without_history_says_what_it_skips(tmp_path):
     clone = make_clone(tmp_path, "--depth=1", ROOT.as_uri())
-    code, output = check(clone, "--part", "7")
+    code, output = check(clone, "--only", "offers")
     assert (code, output.count("git fetch --unshallow")) == (3, len(RELEASES)), output
     shutil.rmtree(clone / ".git")
     code, output = check(clone)

@@ -73,9 +73,9 @@ def test_the_verdict_of_a_failed_command(code, output, verdict):
 
 
 @pytest.mark.slow
-def test_a_part_without_llama_cpp_does_not_pass(tmp_path):
+def test_a_family_without_llama_cpp_does_not_pass(tmp_path):
     pytest.importorskip("transformers")
-    command = [sys.executable, TOOLS / "compare/lifecycle", "--families", "llama", "--part", "2"]
+    command = [sys.executable, TOOLS / "compare/lifecycle", "--families", "llama", "--dtype", "float32"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, env={"PATH": str(tmp_path)})
     assert done.returncode == 1, done.stderr
     assert "since llama.cpp is missing" in done.stdout

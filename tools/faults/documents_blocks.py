@@ -39,6 +39,7 @@ FAULTS: dict[str, Callable[[], object]] = {
     "deadlock": deadlock,
     "backtrack": lambda: re.fullmatch("(a+)+", "a" * 100 + "b"),  # it holds the GIL
 }
+HANGS = ("sleep", "deadlock", "backtrack")
 
 
 def judge(document: Document) -> None:
