@@ -12,6 +12,7 @@ from torch import Tensor, UntypedStorage
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from tokenmill.executors.job import Task
 from tokenmill.training.custom.callbacks import FinishedStep
 
 MAX_HOLD_SECONDS = 240.0
@@ -63,7 +64,7 @@ class Measure:
 
 @dataclass(frozen=True, kw_only=True)
 class Hold:
-    """After a step, writes the node of rank 0 to ``held`` and waits until there is a file ``released``."""
+    """After a step, writes the node of rank 0 to ``held`` and waits until SLURM's signal has come."""
 
     folder: str
     number: int
@@ -73,8 +74,9 @@ class Hold:
         if step.number != self.number or step.rank:
             return
         Path(self.folder, "held").write_text(os.environ["SLURMD_NODENAME"])
+        tasks = [each for each in gc.get_objects() if type(each) is Task]  # a callback is not given its task
         end = time.monotonic() + MAX_HOLD_SECONDS
-        while not Path(self.folder, "released").exists() and time.monotonic() < end:
+        while not any(task.stop_requested() for task in tasks) and time.monotonic() < end:
             time.sleep(0.05)
 
 
