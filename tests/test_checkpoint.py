@@ -132,7 +132,7 @@ def test_pieces_of_a_job_under_other_urls(tmp_path: Path) -> None:
         open_pieces([])
 
 
-@pytest.mark.parametrize("store", ["memory", "s3"])
+@pytest.mark.parametrize("store", ["memory", pytest.param("s3", marks=pytest.mark.not_quick)])
 def test_a_store_that_cannot_be_mapped(request: pytest.FixtureRequest, store: str) -> None:
     base = "memory://checkpoints" if store == "memory" else f"{request.getfixturevalue('s3_base')}/run"
     folder = f"{base}/step-000007"

@@ -152,6 +152,7 @@ def test_quick_commands_succeed(line: str, folder: Path, monkeypatch: pytest.Mon
     assert invoke(*expanded)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("line", [line for line in COMMANDS if line not in QUICK])
 @pytest.mark.usefixtures("examples")
 def test_commands_are_understood(line: str) -> None:
@@ -213,6 +214,7 @@ def python(folder: Path, *words: str) -> str:
     return done.stdout
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("examples")
 def test_the_example_of_a_job_runs(tmp_path: Path) -> None:
     (tmp_path / "pages").mkdir()
@@ -226,6 +228,7 @@ def test_the_example_of_a_job_runs(tmp_path: Path) -> None:
     assert python(tmp_path, "run_words.py").split() == ["read", "complete", "words", "complete"]
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("examples")
 def test_the_examples_of_blocks_run(tmp_path: Path) -> None:
     texts = ["Lorem ipsum dolor sit amet, and so on.", "Too short.", "Enough words to be kept by both."]

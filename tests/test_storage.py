@@ -13,7 +13,7 @@ from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
 
 
-@pytest.fixture(params=["local", "memory", "s3"])
+@pytest.fixture(params=["local", "memory", pytest.param("s3", marks=pytest.mark.not_quick)])
 def base(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     if request.param == "local":
         return str(tmp_path / "a b é")

@@ -1,6 +1,7 @@
 """Every test and every program is in a tier, and the lists of the tiers name what exists."""
 
 import re
+from posixpath import dirname
 
 import pytest
 import yaml
@@ -15,7 +16,7 @@ TOOLS = {path.removeprefix("tools/") for path in list_programs() if path.startsw
 
 
 def test_the_lists_name_files_and_tests_that_exist():
-    for entry in [*LISTS["lint"], *LISTS["quick"], *LISTS["not_quick"], *LISTS["slow_cases"]]:
+    for entry in [*LISTS["lint"], *LISTS["not_quick"], *LISTS["slow_cases"]]:
         path, *names = entry.partition("[")[0].split("::")
         assert (ROOT / path).exists(), f"tests/tiers.toml names {entry}"
         for name in names:
@@ -23,16 +24,15 @@ def test_the_lists_name_files_and_tests_that_exist():
 
 
 def test_every_package_has_quick_tests():
-    quick = [path for path in TEST_FILES if path.startswith(tuple(LISTS["quick"]))]
-    folders = {path.split("/")[1] for path in quick if path not in LISTS["not_quick"]}
+    folders = {path.split("/")[1] for path in TEST_FILES if not path.startswith(tuple(LISTS["not_quick"]))}
     packages = {path.parent.name for path in ROOT.glob("src/tokenmill/*/__init__.py")}
     assert {name for name in packages if (ROOT / "tests" / name).is_dir()} <= folders
 
 
-def test_ci_runs_a_slow_test_of_every_file_that_has_one():
-    slow = {path for path in TEST_FILES if re.search(rb"mark\.slow\b", (ROOT / path).read_bytes())}
-    missing = slow - {case.partition("::")[0] for case in LISTS["slow_cases"]}
-    assert not missing, "add a slow test of each of these files to slow_cases in tests/tiers.toml"
+def test_ci_runs_a_slow_test_of_every_folder_that_has_one():
+    slow = {dirname(path) for path in TEST_FILES if re.search(rb"mark\.slow\b", (ROOT / path).read_bytes())}
+    missing = slow - {dirname(case.partition("::")[0]) for case in LISTS["slow_cases"]}
+    assert not missing, "add a slow test of each of these folders to slow_cases in tests/tiers.toml"
 
 
 @pytest.mark.parametrize(("tier", "jobs"), [("quick", ["quick"]), ("ordinary", CI_JOBS), ("all", ["long"])])

@@ -84,6 +84,7 @@ def test_workers_refuse_what_the_border_refuses(mapping, where):
         config.build(Outer, mapping, "job")
 
 
+@pytest.mark.not_quick
 def test_every_config_of_the_recipes_is_built_alike(tmp_path):
     (tmp_path / "input").write_text("x")
     for path in sorted((CONFIGS / "recipes").glob("*.yaml")):

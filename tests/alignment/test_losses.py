@@ -208,6 +208,7 @@ def true_gradient():
     return gradient(BETA * kl - sum(chance(text) * sampled(text).reward for text in TEXTS))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("method", "k", "baseline"),
     [("rloo", 2, None), ("rloo", 3, None), ("reinforce", 1, 0.7), ("reinforce", 1, None)],

@@ -127,6 +127,7 @@ def test_what_is_set_is_kept(plan, key, value):
     assert f"{key}={value}" in estimates["policy"].summary
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("recipe", "model", "overrides", "advice"),
     [

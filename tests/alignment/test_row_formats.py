@@ -331,6 +331,7 @@ def test_splits(model, tmp_path, names, config, count, note):
     assert (len(found), [each.startswith(note) for each in notes]) == (count, [True] * bool(note))
 
 
+@pytest.mark.not_quick
 def test_a_run_names_what_it_leaves_and_shows_its_examples(model, tmp_path):
     (tmp_path / "rows").mkdir()
     for split, text in {"train": "Q", "test": "Exam"}.items():

@@ -56,6 +56,7 @@ def made(tmp_path_factory):
     return folder
 
 
+@pytest.mark.not_quick
 def test_the_default_keeps_every_bit_and_the_template(made, tmp_path):
     trained = checkpoint.open_folder(f"{made}/full/latest/sft/checkpoint").tensors()
     assert exported(made / "full", tmp_path / "a")["dtype"] == "float32"

@@ -79,6 +79,7 @@ def test_the_list_describes_eleven_recipes_and_names_the_others():
     assert max(map(len, text.splitlines())) <= 80
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", SHIPPED)
 def test_the_command_line_of_a_recipe_is_understood(name: str) -> None:
     about = shown(name)
@@ -94,6 +95,7 @@ def test_the_command_line_of_a_recipe_is_understood(name: str) -> None:
         assert keys >= {f"inputs.{item['name']}" for item in about["inputs"] if item["required"]}
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", SHIPPED)
 def test_a_copy_has_the_same_jobs_and_identities_in_any_folder(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

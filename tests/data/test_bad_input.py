@@ -174,6 +174,7 @@ def test_every_setting_that_names_a_file_is_in_the_table() -> None:
     assert named == set(MODELS)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("harm", ["missing", "folder", "empty", "damaged"])
 @pytest.mark.parametrize("setting", MODELS)
 def test_a_model_that_cannot_be_read_stops_before_any_output(
@@ -334,6 +335,7 @@ def test_no_documents_at_all(tmp_path: Path) -> None:
     assert set(states.values()) == {"complete"}
 
 
+@pytest.mark.not_quick
 def test_a_job_stops_when_much_is_missing_and_continues_with_another_tolerance(tmp_path: Path) -> None:
     """Shards that were done stay: the tolerance is no part of the identity."""
     (tmp_path / "in").mkdir()

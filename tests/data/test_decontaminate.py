@@ -90,6 +90,7 @@ def test_an_item_is_found_however_it_is_written(make_index: MakeIndex) -> None:
     assert judge(index, QUESTION, min_ngrams=7)[0] is None
 
 
+@pytest.mark.not_quick
 def test_an_item_without_spaces_is_found_once_the_index_splits_it_as_the_documents(
     make_index: MakeIndex,
 ) -> None:
@@ -143,6 +144,7 @@ def test_texts_are_made_of_fields(make_index: MakeIndex) -> None:
         make_index(config=NgramIndexConfig(tasks=(answers,)))
 
 
+@pytest.mark.not_quick
 def test_items_of_scripts_without_spaces(make_index: MakeIndex) -> None:
     pytest.importorskip("rjieba", reason="pip install 'tokenmill[languages]' for words of Chinese")
     question = "河流经过老城，春天淹没低处的田野，人们从第一座磨坊时起就筑墙。"

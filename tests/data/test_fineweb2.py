@@ -110,6 +110,7 @@ def test_spacy_splits_by_the_rules_of_the_language():
         languages.segmenter("spacy:qqq")
 
 
+@pytest.mark.not_quick
 def test_jieba_splits_dates_and_addresses_but_not_decimals():
     pytest.importorskip("rjieba")
     cut = languages.segmenter(languages.segmentation_of("jieba"))

@@ -153,6 +153,7 @@ def test_a_dry_run_shows_the_script_and_writes_nothing(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.not_quick
 def test_two_cpu_ranks_pass_all_checks_and_plan_takes_their_hardware(tmp_path: Path) -> None:
     words = ["--ranks-per-node", "2", "--set", "jobs.doctor.config.matmul_seconds=0.1", "--json"]
     result = CliRunner().invoke(cli.app, ["doctor", *words, "--run-dir", str(tmp_path)])

@@ -84,6 +84,7 @@ def test_a_pretraining_is_checked_without_its_tokens(tmp_path):
     assert result.verdicts["training"]["outcome"] == "passed"
 
 
+@pytest.mark.not_quick
 def test_a_fine_tuning_is_checked_without_its_examples(model, tmp_path):
     options = ["jobs.examples.config.max_tokens=16", "jobs.sft.config+={lora: {rank: 2}, nf4: true}"]
     result = check(plan("sft", f"inputs.model={model}", *options)["sft"], tmp_path)
@@ -133,6 +134,7 @@ def test_the_command_checks_a_job_on_its_two_ranks(tmp_path):
     assert (found["ranks"], found["verdicts"]["training"]["outcome"]) == (2, "passed")
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("words", "text"),
     [("--gpus-per-node 4 --recipe llama-8b", "--ntasks-per-node=4"), ("", "only CPUs are checked")],

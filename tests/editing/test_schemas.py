@@ -50,6 +50,7 @@ def test_the_command_prints_a_valid_schema(name):
     assert f"did you mean {name!r}" in CliRunner().invoke(app, ["schema", f"{name}s"]).stderr
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("file", SHIPPED)
 def test_a_shipped_file_passes(file):
     errors = VALIDATORS[SHIPPED[file]].iter_errors(config.load_yaml(str(ROOT / file)).mapping)

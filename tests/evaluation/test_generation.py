@@ -128,6 +128,7 @@ def test_ways_to_write_without_meaning(values: Any, where: str) -> None:
         GenerativeConfig(**values).check()
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("length", [1, 3, 60])
 def test_a_shared_beginning_changes_no_text(
     trained_model: TrainedModel, tokenizer: Tokenizer, length: int

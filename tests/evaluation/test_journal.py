@@ -197,6 +197,7 @@ def test_stopped_attempts_continue_where_the_last_one_ended(
     assert written(task) == whole
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("num_answers", [0, 3, 6, 8])
 def test_what_was_answered_before_an_error_is_not_asked_again(
     trained_model: TrainedModel,

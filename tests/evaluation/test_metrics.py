@@ -70,6 +70,7 @@ def test_ratio_with_equal_denominators_is_a_mean() -> None:
     assert metrics.ratio([1.0], [4]) == Estimate(value=0.25, stderr=None)
 
 
+@pytest.mark.not_quick
 def test_the_error_of_a_ratio_is_the_spread_of_repeated_samples() -> None:
     draw = np.random.default_rng(0)
     found = []

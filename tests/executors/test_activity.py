@@ -188,6 +188,7 @@ def test_a_job_with_a_queued_controller_has_not_stopped(cluster):
     assert cancel(cluster.run)  # it may stay: it submits nothing for cancelled jobs
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("first", "standby", "line"),
     [

@@ -52,6 +52,7 @@ def in_thread(action: Any) -> threading.Thread:
     return thread
 
 
+@pytest.mark.not_quick
 def test_the_shard_of_a_killed_task_is_taken_over_in_the_same_launch(
     text_folder: Path, tmp_path: Path
 ) -> None:
@@ -91,6 +92,7 @@ def test_a_stopped_task_loses_its_shard_after_the_lease(text_folder: Path, tmp_p
     assert len(folder_of(run).launch_order()) == 1
 
 
+@pytest.mark.not_quick
 def test_a_straggler_is_tried_twice_and_interrupted(text_folder: Path, tmp_path: Path) -> None:
     flag = tmp_path / "flag"
     flag.touch()  # the first to come is slow: it removes the flag and sleeps
@@ -110,6 +112,7 @@ def test_a_straggler_is_tried_twice_and_interrupted(text_folder: Path, tmp_path:
     assert data == {str(record["attempt"]) for record in folder_of(run).commits()}
 
 
+@pytest.mark.not_quick
 def test_a_task_that_only_fails_leaves_the_rest_to_others(text_folder: Path, tmp_path: Path) -> None:
     recipe = only_upper(make_recipe(text_folder, shards=40, fail_on="", broken=True))
     with pytest.raises(JobError, match="of 40 shards failed: shard"):
@@ -117,6 +120,7 @@ def test_a_task_that_only_fails_leaves_the_rest_to_others(text_folder: Path, tmp
     assert len(attempts(tmp_path / "run", "upper")) < 40
 
 
+@pytest.mark.not_quick
 def test_out_of_memory_is_tried_with_more_of_it_up_to_a_cap(text_folder: Path, tmp_path: Path) -> None:
     recipe = only_upper(
         make_recipe(text_folder, shards=3, hungry_on="line 0 000"),
@@ -132,6 +136,7 @@ def test_out_of_memory_is_tried_with_more_of_it_up_to_a_cap(text_folder: Path, t
     assert folder_of(run).done() == {1, 2}
 
 
+@pytest.mark.not_quick
 def test_a_shard_that_ends_its_tasks_is_set_aside(text_folder: Path, tmp_path: Path) -> None:
     recipe = only_upper(make_recipe(text_folder, shards=5, deadly_on="line 0 000"), max_lost=3)
     run = tmp_path / "run"
@@ -235,6 +240,7 @@ def test_a_heartbeat_interrupts_only_what_may_be_interrupted(tmp_path: Path) -> 
     assert ended["number"] > beat["number"]
 
 
+@pytest.mark.not_quick
 def test_a_cancelled_shard_is_interrupted_and_the_others_continue(text_folder: Path, tmp_path: Path) -> None:
     recipe = only_upper(
         make_recipe(text_folder, shards=6, slow_flag=str(tmp_path / "flag"), slow_seconds=60.0),

@@ -47,6 +47,7 @@ class TestProcesses(ExecutorContract):
         return ProcessesExecutor(2)
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("mpi")
 class TestMpi(ExecutorContract):
     @pytest.fixture

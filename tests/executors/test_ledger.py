@@ -62,6 +62,7 @@ def kill_at(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[int, bool], N
     monkeypatch.undo()
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("True")
 @pytest.mark.parametrize("after", [False, True])
 def test_death_at_any_write_costs_nothing(
@@ -88,6 +89,7 @@ def test_death_at_any_write_costs_nothing(
     assert deaths > 25, "fewer writes than a run makes: the test kills nothing"
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("memory")
 @pytest.mark.parametrize("protocol", ["memory", "s3"])
 def test_a_run_on_an_object_store(

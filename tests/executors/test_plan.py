@@ -178,6 +178,7 @@ def tasks_of(folder: JobFolder) -> list[int]:
     return sorted(done.count(task) for task in set(done))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("most", "workers", "shares"), [(1, 8, [1] * 5), (3, 2, [2, 3])])
 def test_a_task_ends_after_so_many_shards(
     text_folder: Path, tmp_path: Path, most: int, workers: int, shares: list[int]

@@ -120,6 +120,7 @@ DIALECTS = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", DIALECTS)
 def test_scores_are_those_of_the_model(server: Server, name: str) -> None:
     server.dialect = DIALECTS[name]
@@ -525,6 +526,7 @@ def certificate(folder: Path) -> str:
     return str(path)
 
 
+@pytest.mark.not_quick
 def test_certificates_are_checked(server: Server, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     path = certificate(tmp_path)
     server.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -545,6 +547,7 @@ def proxy_logins(headers: list[dict[str, str]]) -> list[str | None]:
     return [{name.lower(): text for name, text in one.items()}.get("proxy-authorization") for one in headers]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("scheme", ["http", "https"])
 @pytest.mark.parametrize(
     ("before_host", "login"),

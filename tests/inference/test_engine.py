@@ -60,6 +60,7 @@ def oracle(engine: Engine, context: tuple[int, ...], continuation: tuple[int, ..
     return found, bool((logits.argmax(-1) == target).all())
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("dtype", "tolerance"), [("float32", 1e-5), ("float64", 1e-12)])
 @pytest.mark.parametrize("batch_tokens", [1, 300, 100_000])
 def test_a_shared_context_equals_one_forward_per_continuation(
@@ -99,6 +100,7 @@ def test_a_continuation_that_comes_twice_has_one_score() -> None:
         assert scores[0] == scores[-1]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("num_shared", [0, 25])
 @pytest.mark.parametrize("most_queries", [16, 48])
 def test_long_rows_are_scored_as_short_ones(
@@ -120,6 +122,7 @@ def test_long_rows_are_scored_as_short_ones(
     assert found[1] == pytest.approx(found[2], abs=1e-11)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("max_keys", [1, 100, 100_000])
 @pytest.mark.parametrize(
     "options",
@@ -187,6 +190,7 @@ def test_unbatched_results_are_bitwise_independent_of_what_else_is_asked() -> No
     assert engine.loglikelihood(requests)[9:17] == engine.loglikelihood(requests[9:17])
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("batch_tokens", [1, 300])
 def test_a_shared_beginning_is_read_once_and_changes_nothing(batch_tokens: int) -> None:
     engine = make_engine(dtype="float64", batch_tokens=batch_tokens)
@@ -289,6 +293,7 @@ def greedy_without_cache(engine: Engine, ids: tuple[int, ...], num: int, stop: i
     return tuple(new)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("batch_tokens", [1, 50, 10_000])
 def test_greedy_with_cache_equals_without(batch_tokens: int) -> None:
     engine = make_engine(dtype="float64", batch_tokens=batch_tokens)

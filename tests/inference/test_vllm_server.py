@@ -25,6 +25,7 @@ CHOICE = {
 }
 
 
+@pytest.mark.not_quick
 def test_a_server_gets_new_weights_and_is_replaced_with_them(tmp_path, monkeypatch):
     too_long_for_a_socket = tmp_path / ("x" * 110)
     too_long_for_a_socket.mkdir()

@@ -49,6 +49,7 @@ def fitting(case: str, layout: str) -> TransformerConfig:
     return config
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("case", "layout"), CASES)
 def test_loss_and_every_gradient_equal_one_process(case: str, layout: str) -> None:
     mesh, sequence_parallel, order, rows = LAYOUTS[layout]

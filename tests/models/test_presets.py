@@ -40,6 +40,7 @@ def test_active_parameters_of_mixtral() -> None:
     assert (config.num_active_parameters + 32_000 * 4096) / 1e9 == pytest.approx(12.88, abs=0.01)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", ["llama-10m", "mixtral-8x-cpu", "mamba2-cpu"])
 def test_small_models_are_as_large_as_they_say_and_have_gradients(name: str) -> None:
     config = preset(name, 4096)

@@ -139,6 +139,7 @@ def check_readers(folder: Path, origin: InputOrigin, sha256: str) -> None:
     assert facts_of(input_files(folder), [], "model").context_tokens == CONTEXT
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("form", FORMATS)
 def test_all_readers_find_the_model_that_the_import_writes(form, tmp_path):
     folder = tmp_path / "my model"

@@ -292,6 +292,7 @@ def test_sizes_that_do_not_fit(values: dict[str, int], where: str) -> None:
         replace(CONFIG, **values)  # type: ignore[arg-type]  # only sizes are given
 
 
+@pytest.mark.not_quick
 def test_compiles_as_one_graph_with_tables_made_before(model: Transformer) -> None:
     subject = model.float()  # in which attention has a choice
     rope = all_tables(CONFIG, torch.arange(IDS.shape[1])[None], torch.float32)

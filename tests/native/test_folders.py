@@ -41,6 +41,7 @@ def own_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Non
     folders.node_folder.cache_clear()
 
 
+@pytest.mark.not_quick
 def test_a_copy_of_the_package_loads_what_was_compiled_before(tmp_path: Path) -> None:
     installed = tmp_path / "installed/tokenmill"
     shutil.copytree(folders.PACKAGE / "native", installed / "native", ignore=shutil.ignore_patterns("__py*"))

@@ -98,6 +98,7 @@ def test_a_silent_address_is_given_up_sooner_than_a_busy_server(web, waits):
     assert 300 < sum(waits) < 420
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", ["a.warc.gz", "a.jsonl", "a.parquet"])
 def test_a_piece_takes_few_requests_and_little_more_than_its_bytes(web, name):
     data = MAKERS[name](range(4000))

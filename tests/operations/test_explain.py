@@ -179,6 +179,7 @@ def test_cancelled(run: Path, folders: dict[str, JobFolder]) -> None:
     assert reported(run, "upper/0").sentences[-1] == found.sentences[-1]
 
 
+@pytest.mark.not_quick
 def test_withdrawn(text_folder: Path, run: Path) -> None:
     run_recipe(make_recipe(text_folder, shards=3), str(run), ProcessesExecutor(2))
     assert reported(run, "gang").sentences[0].endswith(": 1 shard")
@@ -232,6 +233,7 @@ def test_unknown_targets(run: Path, folders: dict[str, JobFolder]) -> None:
             reported(run, target)
 
 
+@pytest.mark.not_quick
 def test_on_a_fake_cluster(text_folder: Path, run: Path, fake_slurm: Any) -> None:
     fake_slurm.configure(max_running=1)
     executor = SlurmExecutor(lab_site())

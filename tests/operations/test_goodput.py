@@ -135,6 +135,7 @@ def test_a_status_that_a_crash_left_empty_is_named_and_hides_nothing_else(tmp_pa
     assert "unreadable files in the job's status/: 1" in output
 
 
+@pytest.mark.not_quick
 def test_status_report_and_prometheus_agree(tmp_path):
     run = tmp_path / "run"
     folder = month(run)

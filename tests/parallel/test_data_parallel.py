@@ -133,6 +133,7 @@ def test_short_dtypes_add_up_in_float32() -> None:
     assert buckets.gradients["second"].tolist() == [300.0] * 5
 
 
+@pytest.mark.not_quick
 def test_nothing_stays_when_a_model_goes() -> None:
     """Gloo's threads end with the last who knows the group."""
     model = TwoPaths(torch.float64)

@@ -28,6 +28,7 @@ CASES = [
 ]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_two_ranks(case: Case) -> None:
     check(case, succeeded(pool(2).run(in_world, case, mesh=Mesh(pp=2))))

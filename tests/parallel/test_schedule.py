@@ -40,6 +40,7 @@ def schedules(num_ranks: int) -> list[PipelineSchedule]:
     return found
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("1", "2", "3", "4")
 @pytest.mark.parametrize("num_ranks", range(1, 9))
 def test_every_schedule_is_valid_and_as_idle_as_theory_says(num_ranks: int) -> None:

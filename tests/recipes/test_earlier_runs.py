@@ -93,6 +93,7 @@ def load(folder, earlier, *overrides):
     return recipes.load_recipe(str(folder / "corpus.yaml"), given)
 
 
+@pytest.mark.not_quick
 def test_each_story_stays_in_the_first_run_that_has_it(folder):
     assert [stories_of(folder / name) for name in CRAWLS] == [["a", "b", "c"], ["d", "e"], ["f"]]
 
@@ -176,6 +177,7 @@ def test_a_run_cannot_continue_itself(folder):
         load_for_run(str(folder / "corpus.yaml"), overrides, str(folder / "one"))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("has_url", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_a_removal_finds_the_mirrors_that_a_later_run_has_dropped(folder, tmp_path, has_url):
     def run(name, *overrides):
@@ -207,6 +209,7 @@ def test_a_removal_finds_the_mirrors_that_a_later_run_has_dropped(folder, tmp_pa
     assert "signatures are gone" in remove("new")["notes"][0]
 
 
+@pytest.mark.not_quick
 def test_removals_are_taken_over_and_a_later_one_is_reported(folder, tmp_path, caplog):
     def run(name, stories, *overrides):
         crawl = tmp_path / f"{name}.jsonl"

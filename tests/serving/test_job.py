@@ -48,6 +48,7 @@ def start(folder: Path, program: str, monkeypatch: pytest.MonkeyPatch, **options
     )
 
 
+@pytest.mark.not_quick
 def test_the_address_is_there_once_the_server_answers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -164,6 +164,7 @@ def test_the_content_of_gpt_oss_is_its_final_channel() -> None:
     assert (message["reasoning"], message["content"]) == ("Greet.", "Hi!")
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", [name for name in TEMPLATES if name != "plain"])
 def test_a_forced_call_keeps_to_its_schema(name: str) -> None:
     with served(name, "Hm.\n</think>\n\nNo call.") as (client, _):

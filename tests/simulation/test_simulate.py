@@ -66,6 +66,7 @@ def test_cores_count() -> None:
     assert four.core_hours["useful"] == pytest.approx(4 * one.core_hours["useful"])
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("seed", range(4))
 def test_faults_cost_but_lose_nothing(seed: int) -> None:
     faults = Faults(
@@ -88,6 +89,7 @@ def test_faults_cost_but_lose_nothing(seed: int) -> None:
     assert outcome.waste_share > quiet.waste_share
 
 
+@pytest.mark.not_quick
 def test_more_tasks_are_never_slower_without_a_start() -> None:
     scenario = scenario_of(mean=10.0, machines=replace(QUIET, poll_seconds=1))
     makespans = [simulate(one_job(tasks=tasks), scenario).makespan_seconds for tasks in (1, 2, 4, 8, 16, 32)]
@@ -123,6 +125,7 @@ def test_a_dead_task_is_noticed_after_its_lease() -> None:
     assert outcomes[1].makespan_seconds > outcomes[0].makespan_seconds + 500
 
 
+@pytest.mark.not_quick
 def test_the_same_seed_gives_the_same_run() -> None:
     faults = Faults(kills_per_task_hour=1.0, slow_task_share=0.1)
     runs = [simulate(one_job(), scenario_of(seed=seed, faults=faults)) for seed in (3, 3, 4)]
@@ -220,6 +223,7 @@ def test_durations_scale_with_bytes(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.not_quick
 def test_durations_of_a_run(tmp_path: Path, text_folder: Path) -> None:
     recipe = make_recipe(text_folder)
     url = str(tmp_path / "run")
@@ -305,6 +309,7 @@ def test_an_empty_stack() -> None:
     assert "Wasted core-hours" in page
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("num_tasks", "num_seeds"), [(2000, 1), pytest.param(20_000, 5, marks=pytest.mark.slow)]
 )

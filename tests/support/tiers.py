@@ -10,6 +10,7 @@ Files are chosen before they are imported, since importing all of them takes a m
 """
 
 import functools
+import os
 import shutil
 import tomllib
 from pathlib import Path
@@ -22,7 +23,6 @@ TIERS = ("lint", "quick", "ordinary", "slow-cases", "all")
 AREAS = ("data", "models", "runs", "slurm")
 _FILES = {
     "lint": tuple(LISTS["lint"]),
-    "quick": (*LISTS["lint"], *LISTS["quick"]),
     "slow-cases": tuple(case.partition("::")[0] for case in LISTS["slow_cases"]),
 }
 _FIXTURES_OUTSIDE_QUICK = {"shared_data", "real_slurm", "s3_endpoint", "s3_servers"}
@@ -43,7 +43,7 @@ def choose_tier(config):
 @functools.cache
 def find_area(path):
     """Return the one area of a file, given its path from the root."""
-    if b"mark.slurm" in (ROOT / path).read_bytes():
+    if path.startswith("tests/") and b"mark.slurm" in (ROOT / path).read_bytes():
         return "slurm"
     package = path.removeprefix("src/tokenmill/").removeprefix("tests/").partition("/")[0]
     for area, packages in LISTS["areas"].items():
@@ -56,7 +56,7 @@ def is_file_chosen(path, config):
     tier = choose_tier(config)
     if tier in _FILES and not path.startswith(_FILES[tier]):
         return False
-    if tier == "quick" and path in LISTS["not_quick"]:
+    if tier == "quick" and path.startswith(tuple(LISTS["not_quick"])):
         return False
     return find_area(path) in (config.getoption("--area") or AREAS)
 
@@ -93,12 +93,21 @@ def pytest_collection_modifyitems(config, items):
     chosen = {item for item in items if is_test_chosen(item, tier)}
     if config.getoption("--area"):  # pytest_ignore_collect is not asked about a file that is named
         chosen = {item for item in chosen if is_file_chosen(item.nodeid.partition("::")[0], config)}
+    if tier == "ordinary" and "SLURM_CONF" in os.environ:
+        chosen -= find_fake_twins(chosen)
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = [item for item in items if item in chosen]
     if shutil.which("nvidia-smi") is None:
         for item in items:
             if item.get_closest_marker("gpu") or item.get_closest_marker("multigpu"):
                 item.add_marker(pytest.mark.skip(reason="this machine has no GPU (no nvidia-smi)"))
+
+
+def find_fake_twins(items):
+    """Return the tests on the fake SLURM that also run on a real one."""
+    real = [item.nodeid for item in items if "::TestRealSlurm::" in item.nodeid]
+    twins = {name.replace("::TestRealSlurm::", "::TestFakeSlurm::") for name in real}
+    return {item for item in items if item.nodeid in twins}
 
 
 def check_lists(config, items):

@@ -82,6 +82,7 @@ def test_unknown_kinds_are_refused() -> None:
         tokenizer_json({**metadata("smollm"), "tokenizer.ggml.model": "t5"}, where="m.gguf")
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("add_space_prefix", [True, False])
 def test_pieces_are_joined_as_sentencepiece_joins_them(tmp_path: Path, add_space_prefix: bool) -> None:
     sentencepiece = pytest.importorskip("sentencepiece")

@@ -51,6 +51,7 @@ def trained(folder: Path, **options: Any) -> tuple[Any, bytes]:
     return sentencepiece.SentencePieceProcessor(model_file=str(file)), file.read_bytes()
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("kind", KINDS)
 def test_ids_are_those_of_sentencepiece(tmp_path: Path, kind: str) -> None:
     pieces, data = trained(tmp_path, **KINDS[kind])

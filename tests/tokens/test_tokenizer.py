@@ -57,6 +57,7 @@ def test_training_does_not_depend_on_the_order_of_texts(tokenizer: Tokenizer) ->
     assert tokenizer.sha256 == hashlib.sha256(tokenizer.data).hexdigest()
 
 
+@pytest.mark.not_quick
 def test_training_in_other_processes_gives_the_same_bytes(tokenizer: Tokenizer, tmp_path: Path) -> None:
     (tmp_path / "texts.txt").write_text("\x1e".join(texts()), encoding="utf-8")
     script = (
@@ -75,6 +76,7 @@ def test_training_in_other_processes_gives_the_same_bytes(tokenizer: Tokenizer, 
         assert result.stdout.strip() == tokenizer.sha256
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("byte_fallback", [False, True])
 @pytest.mark.parametrize("letters", ["e", "acgt", "\u4f60\u597d\u4e16\u754c"])
 def test_a_word_without_end_is_trained_on_in_pieces(letters: str, byte_fallback: bool) -> None:

@@ -52,6 +52,7 @@ def test_sources_count_by_their_weight_and_not_by_their_size(tmp_path, share):
     assert after.sum().item() == pytest.approx(1, rel=rounding_limit(VOCAB_SIZE))
 
 
+@pytest.mark.not_quick
 def test_a_training_begins_below_chance_in_any_layout(tmp_path, inputs):
     def first_loss(outcome, name):
         return metrics(outcome, tmp_path / name)[0]["loss"]

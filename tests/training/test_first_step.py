@@ -96,6 +96,7 @@ def test_the_loss_of_few_tokens_may_deviate_more(num_tokens, deviation):
     assert deviations == pytest.approx({"the loss": deviation}, rel=1e-4)
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("last row", "raises in backward")
 @pytest.mark.parametrize(
     "fault", ["forward", "backward", "direction", "last row", "nan", "raises", "raises in backward"]
@@ -131,6 +132,7 @@ def test_a_mismatch_that_does_not_come_again_leads_to_plain_mode():
     assert (verdict.outcome, verdict.off) == ("unexplained", tuple(FAST_PATHS))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("fault", "in_plain"), [("nan", True), ("memory", True), ("memory", False)])
 def test_without_a_result_nothing_is_blamed_and_the_training_goes_on(fault, in_plain):
     learner = small_learner()
@@ -153,6 +155,7 @@ def test_experts_that_tie_raise_no_alarm():
         assert check(learner).outcome == "passed"
 
 
+@pytest.mark.not_quick
 def test_a_model_that_amplifies_rounding_raises_no_alarm(monkeypatch):
     learner = small_learner(replace(SMALL, num_layers=4), torch.bfloat16)
     for name, weight in learner.model.chunks[0].named_parameters():

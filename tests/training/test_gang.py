@@ -75,6 +75,7 @@ MOMENTS: dict[str, tuple[Any, str, int]] = {
 """Moment of the signal: owner and name of a function, and the number of its call."""
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("warm-up-True", "a step-False", "an evaluation-True", "a save-False")
 @pytest.mark.parametrize("in_background", [True, False])
 @pytest.mark.parametrize("moment", MOMENTS)

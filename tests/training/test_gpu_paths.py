@@ -70,6 +70,7 @@ def test_a_plan_refuses_fp8_for_an_older_gpu(tmp_path):
     assert "no FP8 matmuls" in CliRunner().invoke(app, [*words, "--hardware=a100"]).output
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("hardware", ["gh200", "h100"])
 def test_a_plan_notes_experts_that_cross_nodes(hardware, tmp_path):
     words = ["plan", "moe-30b", f"--run-dir={tmp_path}", "--only-layouts", f"--hardware={hardware}"]
@@ -107,6 +108,7 @@ def test_auto_recomputes_as_few_blocks_as_fit():
     ).parallel.recompute_layers
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("layout", ["ep", "cp-zigzag"])
 def test_selective_recomputation_repeats_no_exchange(layout):
     case = TWO_RANKS[layout]
@@ -160,6 +162,7 @@ def test_full_collections_come_at_fixed_steps(monkeypatch):
     assert (steps, gc.get_threshold()) == ([100, 200], before)
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("tp+sp", "fsdp")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_fp8_in_every_layout(layout):

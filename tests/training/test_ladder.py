@@ -63,6 +63,7 @@ def test_too_few_rungs_are_refused():
         LadderConfig(flops=(1e12, 2e12))
 
 
+@pytest.mark.not_quick
 def test_the_recipe_runs_every_training_once(tmp_path, inputs):
     values = [f"inputs.{name}={inputs[name][0]}" for name in ("tokens", "heldout")]
     values += ["jobs.ladder.config={flops: [1e6, 2e6, 4e6], vary: [], heldout_tokens: 256}"]

@@ -64,6 +64,7 @@ VARIANTS = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("config", VARIANTS.values(), ids=VARIANTS.keys())
 def test_two_ranks_equal_one(tokens: list[str], config: TrainerConfig) -> None:
     single = one_rank(tokens, config)

@@ -101,6 +101,7 @@ def weights(folder: Path, step: int = 4) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in found if path.suffix == ".safetensors"}
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("packing", ["cut", "best_fit"])
 def test_the_same_weights(tmp_path: Path, prepared: tuple[Files, Files], packing: str) -> None:
     shards, documents = prepared

@@ -166,6 +166,7 @@ def test_two_ranks(model: str, layout: str) -> None:
     check(model, TWO_RANKS[layout], num_steps=3)
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("cp-zigzag")
 @pytest.mark.parametrize("layout", ["cp-contiguous", "cp-zigzag"])
 def test_a_sliding_window_over_ranks(layout: str) -> None:
@@ -174,11 +175,13 @@ def test_a_sliding_window_over_ranks(layout: str) -> None:
     assert windowed[0] != whole[0], "the window must leave keys out"
 
 
+@pytest.mark.not_quick
 def test_longrope_over_ranks() -> None:
     """The first rank has short positions alone, of a long sequence."""
     check("llama, longrope", TWO_RANKS["cp-contiguous"], num_steps=1)
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except(
     "norms after, of all heads-pp-interleaved",
     "windows, norms of heads, factors-pp-interleaved",
@@ -191,6 +194,7 @@ def test_options_of_relatives(model: str, layout: str) -> None:
     check(model, TWO_RANKS[layout], num_steps=2)
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("gemma3_text-pp-1f1b", "deepseek_v3-tp+sp")
 @pytest.mark.parametrize("layout", ["tp+sp", "pp-1f1b", "cp-zigzag"])
 @pytest.mark.parametrize("family", FAMILIES)
@@ -198,6 +202,7 @@ def test_every_family(family: str, layout: str) -> None:
     check(family, TWO_RANKS[layout], num_steps=1)
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("gemma4-pp-interleaved", "gemma4-fsdp", "gemma4 experts-tp+sp")
 @pytest.mark.parametrize(
     ("model", "layout"),
@@ -213,6 +218,7 @@ def test_shared_keys_on_four_ranks(layout: str) -> None:
     check("gemma4", FOUR_RANKS[layout], num_steps=2)
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("dp+zero1")
 @pytest.mark.parametrize("layout", ["dp+zero1", "tp+sp", "pp-interleaved", "cp-zigzag"])
 def test_ten_steps(layout: str) -> None:
@@ -253,6 +259,7 @@ def test_eight_ranks(layout: str) -> None:
 LAYOUTS = {**TWO_RANKS, **FOUR_RANKS, **SIX_RANKS, **EIGHT_RANKS}
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("tp+sp", "cp-zigzag", "pp-1f1b", "fsdp", "ep")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_muon_and_masked_documents(layout: str) -> None:
@@ -261,6 +268,7 @@ def test_muon_and_masked_documents(layout: str) -> None:
     assert alone("hybrid", 2, MUON_AND_MASKS).losses[0] != alone("hybrid", 3).losses[0]
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("tp+sp", "fsdp", "ep")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_the_buckets_and_messages_of_gpus(layout: str) -> None:
@@ -268,6 +276,7 @@ def test_the_buckets_and_messages_of_gpus(layout: str) -> None:
     check("hybrid", replace(LAYOUTS[layout], is_exact=False), num_steps=2, variant=AS_ON_GPUS)
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("llama tied-dp+zero1-full", "llama tied-zero2-selective", "gemma4 experts-ep-full")
 @pytest.mark.parametrize("kind", ["selective", "full"])
 @pytest.mark.parametrize(
@@ -294,6 +303,7 @@ def test_muon_with_key_heads_that_ranks_share() -> None:
     check("llama, window", Case(mesh=Mesh(tp=4), options={}), num_steps=2, variant=MUON_AND_MASKS)
 
 
+@pytest.mark.not_quick
 def test_the_runs_are_worth_comparing() -> None:
     short, long = alone("llama tied", 3), alone("llama tied", 20)
     assert min(short.norms) > 0.5, "clipping must be active"

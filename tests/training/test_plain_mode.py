@@ -56,6 +56,7 @@ def test_a_gang_does_not_inherit_the_verdict_of_one_ranks_earlier_job():
             assert off_now() == expected
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     "layout", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in LAYOUTS]
 )

@@ -76,6 +76,7 @@ def wsd(num_steps: int, decay_steps: int, **values: Any) -> TrainerConfig:
     return changed(num_steps=num_steps, schedule=schedule, **values)
 
 
+@pytest.mark.not_quick
 def test_a_cool_down_from_a_checkpoint_of_the_stable_part(tmp_path: Path, inputs: Inputs) -> None:
     one(tmp_path / "straight", inputs, wsd(8, 4))
     one(tmp_path / "trunk", inputs, wsd(100, 20), stop_after=4)

@@ -170,6 +170,7 @@ def test_a_part_of_an_epoch_and_its_draft(corpus, monkeypatch):
     assert "no training leads" in call("training-summary", corpus.run_dir, "--job", "merge", code=1)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("packing", "in_blocks"), [("cut", False), ("best_fit", False), ("best_fit", True)])
 def test_several_epochs_of_a_mixture_in_phases(corpus, monkeypatch, packing, in_blocks):
     if in_blocks:
@@ -341,6 +342,7 @@ def remove(run_dir, *options):
     call("remove", run_dir, *options, "--yes", "--processes", 1)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("packing", ["cut", pytest.param("best_fit", marks=pytest.mark.slow)])
 def test_the_counts_survive_removals(corpus, packing):
     corpus.clean_first({"kind": "sample", "share": 1.0})
@@ -456,6 +458,7 @@ def run_alone(corpus, name, inputs, **jobs):
     return f"{corpus.run_dir}:clean.documents"
 
 
+@pytest.mark.not_quick
 def test_a_job_that_reads_several_runs_keeps_their_measures_apart(corpus):
     folder = corpus.folder
     inputs = corpus.inputs

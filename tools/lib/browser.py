@@ -9,8 +9,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from playwright.sync_api import sync_playwright
-
 BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 NO_BROWSER = "no Chromium on PATH; on Debian: apt-get install chromium-headless-shell"
 OFFLINE = (
@@ -31,6 +29,8 @@ def find_browser() -> str | None:
 @contextmanager
 def running_browser() -> Iterator[Any]:
     """Yield Playwright's browser; exits if there is no Chromium."""
+    from playwright.sync_api import sync_playwright  # the quick tests use this module without it
+
     path = find_browser() or sys.exit(NO_BROWSER)
     with sync_playwright() as driver:
         yield driver.chromium.launch(executable_path=path, args=OFFLINE, timeout=PATIENCE_MS)

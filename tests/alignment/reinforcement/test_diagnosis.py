@@ -21,6 +21,7 @@ from tokenmill.values import build, plain
 SCRIPT = "<script>window.ran=1</script>"
 
 
+@pytest.mark.not_quick
 def test_a_training_shows_its_terms_errors_and_episodes(small, tmp_path, monkeypatch):
     def up(self):
         """Climb."""

@@ -275,6 +275,7 @@ def test_the_calculator():
             calculate(text)
 
 
+@pytest.mark.not_quick
 def test_a_training_learns_from_sampled_tokens_and_resumes(small, tmp_path):
     config = METHODS["environment"][2] | {"batch_size": 4, "num_steps": 3, "learning_rate": 0.001}
     config |= {"num_passes": 1, "heldout_examples": 2}

@@ -55,6 +55,7 @@ def test_each_of_several_trainers_gets_a_server_for_each_part():
         assert jobs[f"{name}-rollouts"].sharding.count == 3
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("size", "setting", "words"),
     [

@@ -255,6 +255,7 @@ def test_files_that_were_not_read_as_code_count_as_unjudged():
     assert block.tally.events == {"unjudged/no_origin": 1}
 
 
+@pytest.mark.not_quick
 def test_a_notebook_becomes_a_script_that_parses():
     nbformat = pytest.importorskip("nbformat")
     cells = nbformat.v4
@@ -340,6 +341,7 @@ def test_a_shard_reads_the_commit_that_was_planned(tmp_path):
     assert [each.text for each in read_documents(pieces, ReaderConfig(format="code"))] == [CODE]
 
 
+@pytest.mark.not_quick
 def test_the_fix_for_a_tokenizer_without_markers_can_be_typed(tmp_path, project):
     backend = tokenizers.ByteLevelBPETokenizer()
     backend.train_from_iterator([CODE], special_tokens=["<|endoftext|>"], show_progress=False)

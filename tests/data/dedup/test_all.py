@@ -114,6 +114,7 @@ FORMS = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", ALL)
 def test_a_copy_goes_however_it_was_saved(left: Left, name: str) -> None:
     assert left(name, [STORY, *FORMS.values()]) == [STORY] + [""] * len(FORMS)
@@ -160,6 +161,7 @@ def test_tables_of_different_numbers_are_different(left: Left, name: str, table:
     assert left(name, [first, second]) == [first, second]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", ["minhash", "bloom_ngrams", "bloom_document", "lines", "sentences"])
 def test_numbers_can_be_alike(left: Left, name: str) -> None:
     first, second = TABLES["prices"]

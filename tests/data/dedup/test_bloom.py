@@ -140,6 +140,7 @@ def test_false_positives_are_as_many_as_theory_says(rate: float, num_hashes: int
     assert abs(theory - rate) < 0.1 * rate
 
 
+@pytest.mark.not_quick
 def test_paragraphs_are_cut_out_alike_in_one_pass_and_in_two(
     chain: Chain, tmp_path: Path, whole: Whole
 ) -> None:

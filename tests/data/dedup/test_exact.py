@@ -131,6 +131,7 @@ def test_what_cannot_be_compared_is_counted(
     assert task.counters.values["signatures/without_priority"] == 1
 
 
+@pytest.mark.not_quick
 def test_halves_of_a_hash_are_both_compared() -> None:
     """Two documents of one first half and two second halves are no pair."""
     hashes = np.array([5, 5, 5, 9, 5], np.uint64)

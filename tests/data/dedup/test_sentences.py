@@ -233,6 +233,7 @@ def test_only_known_bytes_end_sentences() -> None:
         assert near == [f"An end {mark} “", "Another” end"]
 
 
+@pytest.mark.not_quick
 def test_sentences_of_texts_without_spaces_and_with_endless_words() -> None:
     pytest.importorskip("rjieba", reason="pip install 'tokenmill[languages]' for words of Chinese")
     text = "河流经过老城。 春天淹没低处的田野！\n人们筑墙"

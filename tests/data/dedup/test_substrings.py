@@ -148,6 +148,7 @@ def test_windows_with_one_hash_are_distinguished(
     assert [document.text for document in found] == [document.text for document in wanted]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("vocab_size", [300, 1 << 17])
 def test_tokens_equal_brute_force(
     chain: Chain, tmp_path: Path, whole: Whole, vocab_size: int, monkeypatch: pytest.MonkeyPatch

@@ -120,6 +120,7 @@ def test_a_formula_on_its_own_line_stays_with_its_text():
     )
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     "rows",
     [

@@ -71,6 +71,7 @@ def filtered(tmp_path: Path, whole: Any, make_task: Any, port_files: Any) -> Fil
     return call
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", WHOLE)
 def test_structure_passes_whole_only_on_request(filtered: Filtered, name: str) -> None:
     texts = [article(WHOLE[name]), article(WHOLE[name]).replace("\n", "\r\n")]

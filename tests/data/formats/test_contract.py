@@ -92,6 +92,7 @@ FILES = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", FILES)
 def test_the_same_documents_whatever_the_pieces(tmp_path: Path, whole: Whole, cut: Cut, name: str) -> None:
     path = tmp_path / name

@@ -73,6 +73,7 @@ PACK: dict[str, Callable[[bytes], bytes]] = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", PACK)
 def test_a_line_of_100_megabytes_takes_little_memory(tmp_path: Path, whole: Whole, name: str) -> None:
     path = tmp_path / name

@@ -337,6 +337,7 @@ NAMES = [
 ]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", NAMES)
 def test_any_cut_gives_the_same_documents(
     tmp_path: Path, whole: Whole, cut: Cut, record: Record, name: str

@@ -32,6 +32,7 @@ def corpus(each: int = 20) -> list[Document]:
     ]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("key", ["", "vector"])
 def test_topics_become_clusters_with_their_words(key: str) -> None:
     documents = corpus()

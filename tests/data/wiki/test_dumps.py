@@ -89,6 +89,7 @@ def read_unparsed(pieces: Iterable[Piece], account: Account) -> list[WikiPage]:
     return found
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", FILES)
 def test_each_page_once_whatever_the_pieces(tmp_path: Path, whole: Whole, cut: Cut, name: str) -> None:
     [piece] = whole(save(tmp_path, FILES[name](), name))

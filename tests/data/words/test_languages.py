@@ -26,6 +26,7 @@ TEXTS = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("language", TEXTS)
 def test_scripts_without_spaces(language: str) -> None:
     text, expected = TEXTS[language]

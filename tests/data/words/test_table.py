@@ -37,6 +37,7 @@ def strings(text: str) -> list[str]:
     return found
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("alphabet", ALPHABETS)
 def test_random_chunks(alphabet: str) -> None:
     chance = random.Random(len(alphabet))

@@ -72,6 +72,7 @@ def test_numbers_as_another_tool_judges_them(
     assert judged.scores == {"exact_match_strict": strict, "exact_match_flexible": flexible}
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("written", "right", "wrong"),
     [
@@ -215,6 +216,7 @@ def test_equal_values_vote_together() -> None:
     assert {JUDGES["boxed"](text, ["1"]).extracted for text in texts} == {"0.5"}
 
 
+@pytest.mark.not_quick
 def test_an_answer_that_keeps_the_checker_busy(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr("tokenmill.evaluation.grading.math_values.MAX_CPU_SECONDS", 0.2)

@@ -104,6 +104,7 @@ def test_ranks_that_do_not_come(environment: pytest.MonkeyPatch, tmp_path: Path)
         torchrun._join_session(str(tmp_path), mine, Stop())
 
 
+@pytest.mark.not_quick
 def test_ranks_meet_and_end(environment: pytest.MonkeyPatch, tmp_path: Path) -> None:
     codes: list[int] = []
     environment.setattr(torchrun, "_stop_on_signals", Stop)  # signals belong to the main thread

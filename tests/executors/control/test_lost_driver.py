@@ -92,6 +92,7 @@ def age_claims(run, seconds):
         os.utime(claim, (time.time() - seconds,) * 2)
 
 
+@pytest.mark.not_quick
 def test_a_lost_driver_is_replaced_by_one_controller(run, tmp_path):
     site = tmp_path / "lab.yaml"
     site.write_text(f"variables: {{PYTHONPATH: {SUPPORT}}}\nflags: {{hold: true}}\n")

@@ -39,6 +39,7 @@ CAUSES = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("raises")
 @pytest.mark.parametrize("fault", CAUSES)
 def test_the_gang_ends_with_the_cause(tmp_path, fault):

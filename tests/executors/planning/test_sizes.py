@@ -78,6 +78,7 @@ def test_a_workload_with_a_negative_figure_is_refused():
         Workload(seconds_per_gb=-1)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("share", [0.001, 0.05, 1.0])
 @pytest.mark.parametrize("suffix", [".warc.gz", ".txt"])
 def test_a_sample_has_its_share_and_no_byte_twice(share, suffix):

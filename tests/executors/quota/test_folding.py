@@ -45,6 +45,7 @@ def planned(run: Path, count: int) -> JobFolder:
     return folder
 
 
+@pytest.mark.not_quick
 def test_a_large_job_folds_as_it_goes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
     folder, counts = planned(tmp_path / "run", 1150), []
@@ -89,6 +90,7 @@ def test_tasks_that_fold_at_once_do_every_shard_and_lose_no_record(tmp_path: Pat
     assert not [url for url in own_files(folder) if url.endswith(".out") or "/heartbeats/" in url]
 
 
+@pytest.mark.not_quick
 def test_commands_show_the_same_after_gc_has_folded(mill: Callable[..., str]) -> None:
     def shown() -> list[Any]:
         mill("report", "run")

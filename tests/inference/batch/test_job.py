@@ -209,6 +209,7 @@ def test_a_job_starts_its_server(task_of: MakeTask) -> None:
     assert list(Path(task.job_url).parent.glob("other/progress/written/00000/a2-*"))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("mode", "name"), [("keyed {key_file}", ""), ("keyed {key_file}", "OWN"), ("", "")])
 def test_a_started_server_gets_a_key(task_of, tmp_path, monkeypatch, caplog, mode, name):
     monkeypatch.setenv("OWN", "the-users-key")
@@ -247,6 +248,7 @@ def test_answers_replace_no_column_and_a_model_is_needed(task_of: MakeTask) -> N
             batch.run(config, task)
 
 
+@pytest.mark.not_quick
 def test_two_ranks_answer_as_one_and_serve_the_next_shard(task_of: MakeTask, monkeypatch) -> None:
     started, start = [], RankProcesses._start
     monkeypatch.setattr(RankProcesses, "_start", lambda *given: started.append(start(*given)) or started[-1])

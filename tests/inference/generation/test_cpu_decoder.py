@@ -30,6 +30,7 @@ def engine(weights="", **options: object) -> Engine:
     return Engine(model, EngineConfig(seq_len=128, dtype="float32", weights=weights))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     "options",
     [

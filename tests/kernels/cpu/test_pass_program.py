@@ -61,6 +61,7 @@ def test_a_step_waits_for_the_steps_before():
     assert torch.equal(one, wanted)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("num_heads", "width"), [(6, 72), (4, 64), (6, 64), (14, 128)])
 def test_attention_equals_the_plain_loops(num_heads, width):
     torch.manual_seed(0)

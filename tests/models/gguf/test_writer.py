@@ -141,6 +141,7 @@ RELATIVES: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", RELATIVES)
 def test_relatives_come_back(tmp_path: Path, name: str) -> None:
     model = Transformer(replace(PLAIN, **RELATIVES[name]))

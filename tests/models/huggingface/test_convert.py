@@ -395,6 +395,7 @@ def test_the_same_logits_and_the_same_files(case: str, tmp_path: Path) -> None:
         assert torch.equal(loaded.train(mode=False)(ids).logits, wanted)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("case", CASES)
 def test_the_same_gradients(case: str, tmp_path: Path) -> None:
     theirs = their_model(case)

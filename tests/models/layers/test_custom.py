@@ -85,6 +85,7 @@ def test_ranks_compute_what_one_process_computes(model: str, layout: str) -> Non
     assert max(vars(found).values()) < 1e-11, found
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("convolution-float32-none")
 @pytest.mark.parametrize(
     ("model", "dtype", "recompute"),
@@ -197,6 +198,7 @@ def test_decoding_and_scoring_equal_whole_forward_passes(name: str) -> None:
         assert score.logprob == pytest.approx(logits.log_softmax(-1).amax(-1).sum().item(), rel=1e-12)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("name", CUSTOM)
 def test_good_layers_pass_the_trial(name: str) -> None:
     assert try_layers(CUSTOM[name]) == ()

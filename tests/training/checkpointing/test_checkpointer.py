@@ -17,6 +17,7 @@ from tokenmill.training.checkpointing import checkpointer
 from tokenmill.training.parallel_config import ParallelConfig
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float64"])
 def test_stop_and_resume_equal_a_straight_run(tmp_path: Path, inputs: Inputs, dtype: Any) -> None:
     config = changed(dtype=dtype)
@@ -61,6 +62,7 @@ def test_only_a_training_from_scratch_draws_weights(tmp_path: Path, inputs: Inpu
         assert initialise.call_count == 1
 
 
+@pytest.mark.not_quick
 def test_a_gang_stops_when_one_rank_is_signalled_and_resumes_bitwise(tmp_path: Path, inputs: Inputs) -> None:
     two(tmp_path / "straight", inputs)
     stopped = two(tmp_path / "resumed", inputs, rank1=3)
@@ -84,6 +86,7 @@ def test_a_gang_of_two_continues_as_one(tmp_path: Path, inputs: Inputs) -> None:
         assert (opened.read(name) - want).abs().max() <= 1e-10 * want.abs().max(), name
 
 
+@pytest.mark.not_quick
 def test_a_run_may_be_divided_otherwise_by_its_next_attempt(tmp_path: Path, inputs: Inputs) -> None:
     one(tmp_path / "straight", inputs)
     one(tmp_path / "resumed", inputs, stop_after=3)

@@ -82,6 +82,7 @@ def test_nodes_are_lost_and_come_back(run: Run) -> None:
     assert read == list(range(6))
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("tasks", "values", "first_sample"),
     [

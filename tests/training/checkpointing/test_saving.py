@@ -57,6 +57,7 @@ def files(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("0", "1", "4", "5", "8", "11")
 @pytest.mark.parametrize("seed", range(12))
 def test_any_layout_writes_and_any_other_reads(tmp_path: Path, seed: int) -> None:
@@ -122,6 +123,7 @@ def same(first: dict[str, Tensor], second: dict[str, Tensor]) -> bool:
     return all(torch.equal(value, second[name]) for name, value in first.items())
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("dtype", ["float64", "float32", "bfloat16"])
 def test_divided_optimizer_states_give_the_same_bits(tmp_path: Path, dtype: str) -> None:
     results = {
@@ -202,6 +204,7 @@ def test_writing_beside_the_training_gives_the_same_bytes(tmp_path: Path) -> Non
     ]
 
 
+@pytest.mark.not_quick
 @pytest.mark.slow_except("write_index")
 @pytest.mark.parametrize("where", ["write_shard", "write_index"])
 def test_killed_while_saving(tmp_path: Path, where: str) -> None:

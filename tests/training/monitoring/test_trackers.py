@@ -66,6 +66,7 @@ def test_tensorboard_needs_a_local_folder() -> None:
         open_trackers(("tensorboard",), "s3://bucket/run", project="small")
 
 
+@pytest.mark.not_quick
 def test_a_run_leaves_traces_and_says_where_its_time_went(tmp_path: Path, inputs: Inputs) -> None:
     outcome = one(tmp_path, inputs, changed(num_steps=3, profile_steps="2:3"))
     for record in metrics(outcome, tmp_path):

@@ -130,6 +130,7 @@ def test_a_run_ends_when_all_its_steps_are_bad(
     assert [record["step"] for record in logged] == [1, 2, 3, 4]
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(("spike", "back"), [(5, 4), (1, 0)])
 def test_a_spike_goes_back_to_a_checkpoint_and_past_its_data(
     tmp_path: Path,

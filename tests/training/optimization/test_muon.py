@@ -76,6 +76,7 @@ def test_mup_keeps_the_spectral_norm_of_updates():
     assert optimizer_for(replace(MUON, muon_scaling="original"), wide).rules[1].learning_rate_factor == 1
 
 
+@pytest.mark.not_quick
 def test_a_stopped_run_resumes_to_the_same_bits(tmp_path, inputs):
     config = changed(optimizer=MUON, dtype="bfloat16", num_steps=4)
     one(tmp_path / "whole", inputs, config)

@@ -71,6 +71,7 @@ def start(monkeypatch, tmp_path):
     return started
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize("reserved_bytes", [0, 4e9, 20e9])
 @pytest.mark.parametrize("gpu", REPORTED)
 def test_plan_and_trainer_choose_the_same(plan, start, caplog, gpu, reserved_bytes):

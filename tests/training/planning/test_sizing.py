@@ -74,6 +74,7 @@ def test_a_preset_is_kept(tmp_path: Path) -> None:
     assert found["config"]["model"]["hidden_size"] == 32
 
 
+@pytest.mark.not_quick
 def test_a_training_takes_what_its_config_leaves_open(tmp_path: Path) -> None:
     tokens = shards(tmp_path, 1, num_documents=2000)
     found = chosen(tmp_path / "size", tokens, minutes=0.02, preset="test")  # measured on this machine
@@ -119,6 +120,7 @@ def test_a_budget_that_does_not_suit_is_said(tmp_path: Path, budget: dict[str, f
     assert re.search(words, warning)
 
 
+@pytest.mark.not_quick
 def test_gpu_hours_give_a_layout_that_takes_as_long(tmp_path: Path) -> None:
     tokens = shards(tmp_path, 1, num_documents=1000, vocab_size=32_768)
     found = chosen(tmp_path / "a", tokens, gpu_hours=2000, num_ranks=16, max_epochs=1e9)

@@ -302,6 +302,7 @@ def start(job: Job, site: Site, here: Path) -> tuple[Launch, "subprocess.Popen[s
         )
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("runtime", "job", "number"),
     [
@@ -370,6 +371,7 @@ def test_an_image_that_only_nodes_should_have_is_checked_there(here: Path) -> No
     )
 
 
+@pytest.mark.not_quick
 @pytest.mark.usefixtures("fake_slurm")
 def test_a_run_waits_for_its_image_and_then_works_in_it(here: Path, caplog: pytest.LogCaptureFixture) -> None:
     recipe, run = recipe_of(ARRAY, here), f"{here}/../runs/a b"

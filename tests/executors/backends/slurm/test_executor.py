@@ -174,6 +174,7 @@ def test_missing_programs_are_named(programs: Path) -> None:
         slurm_client.check_programs()
 
 
+@pytest.mark.not_quick
 def test_a_refused_submission_says_why(programs: Path) -> None:
     fake(programs, "sbatch", "echo 'sbatch: error: invalid partition specified: nope' >&2; exit 1")
     fake(programs, "squeue", "exit 0")

@@ -230,6 +230,7 @@ def test_a_changed_request_leaves_a_running_allocation_alone(fake_slurm, tmp_pat
     assert read_marks(tmp_path, "?-0", "job") == [job_id] * 3
 
 
+@pytest.mark.not_quick
 def test_a_chain_runs_without_a_driver_and_outlasts_killed_workers(cluster, tmp_path):
     second = make_job(tmp_path, "b", "z", count=2, awaits=["b-0", "b-1"])  # it needs the whole node
     recipe = make_recipe(make_job(tmp_path, "z", fault="dies_once"), second)  # not in alphabetical order
