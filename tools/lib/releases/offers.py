@@ -56,6 +56,7 @@ def describe() -> dict[str, Any]:
     import tokenmill
     from tokenmill.cli import app
     from tokenmill.data.pipeline import BLOCKS
+    from tokenmill.errors import MissingExtraError
 
     offers = dict(_describe_command("tokenmill", get_command(app)))
     recipes = Path(tokenmill.__file__).parents[2].glob("configs/recipes/*.yaml")
@@ -68,8 +69,9 @@ def describe() -> dict[str, Any]:
     for module_name, names in json.loads(Path("names.json").read_text()).items():
         try:
             module = __import__(module_name, fromlist=names)  # a listed name may be a submodule
-        except ModuleNotFoundError as error:
-            absent.add(str(error.name).partition(".")[0])
+        except (ModuleNotFoundError, MissingExtraError) as error:
+            cause = error.__cause__ if isinstance(error, MissingExtraError) else error
+            absent.add(str(getattr(cause, "name", "an extra")).partition(".")[0])
             continue
         for name in names:
             if hasattr(module, name):

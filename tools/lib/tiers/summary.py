@@ -1,4 +1,4 @@
-"""What tools/test prints: a line for each step that ends, and at last what failed and what was skipped."""
+"""The output of tools/test: a line for each step that ends, and at last all failures and skips."""
 
 import os
 import re
@@ -19,7 +19,7 @@ _PYTEST_FAILURE = re.compile(r"^(?:FAILED|ERROR) (?:tests|src)/.*$", re.MULTILIN
 
 @dataclass(frozen=True)
 class Result:
-    """How a step ended."""
+    """The verdict on a step, and its duration."""
 
     step: Step
     verdict: Verdict
