@@ -11,12 +11,18 @@ class Resuming:
         self._file = PassedFile(config.getoption("--passed-file"))
         self._is_worker = hasattr(config, "workerinput")  # xdist sends a worker's reports to its controller
         self._calls_passed = set()
+        self._has_passed_earlier = False
 
+    @pytest.hookimpl(trylast=True)  # after -k and -m
     def pytest_collection_modifyitems(self, config, items):
         if config.getoption("--tier") == "lint":  # it judges the repairs since an earlier call
             return
         passed = self._file.read()
-        config.hook.pytest_deselected(items=[item for item in items if item.nodeid in passed])
+        earlier = [item for item in items if item.nodeid in passed]
+        self._has_passed_earlier = bool(earlier)
+        if self._is_worker:
+            config.workeroutput["has_passed_earlier"] = bool(earlier)
+        config.hook.pytest_deselected(items=earlier)
         items[:] = [item for item in items if item.nodeid not in passed]
 
     def pytest_runtest_logreport(self, report):
@@ -27,7 +33,11 @@ class Resuming:
         elif report.when == "teardown" and report.nodeid in self._calls_passed:
             self._file.add(report.nodeid)
 
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_testnodedown(self, node):
+        self._has_passed_earlier |= getattr(node, "workeroutput", {}).get("has_passed_earlier", False)
+
     def pytest_sessionfinish(self, session, exitstatus):
-        # The earlier call may have been stopped just after its last test.
-        if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self._file.read():
+        # Nothing is left to do, which differs from a selection that matches no test.
+        if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self._has_passed_earlier:
             session.exitstatus = pytest.ExitCode.OK

@@ -1,5 +1,6 @@
 """tools/test itself: what it runs at once, where it stops, where it continues, and what it prints."""
 
+import dataclasses
 import shlex
 import subprocess
 import sys
@@ -122,6 +123,10 @@ def test_pytest_continues_with_the_tests_that_have_not_passed(runner, tmp_path, 
         assert lines[-1] == f"{num_passed} passed, 2 failed, 1 skipped"
         assert "skipped: 1 of pytest:sample: no peer" in lines
         assert list(runner.passed.read()) == ["test_a.py::test_good"]
+    for word, outcome in (("test_good", "passed"), ("misspelt", "failed")):
+        [result] = run_stages(steps, dataclasses.replace(runner, pytest_arguments=["-k", word]), num_cores)
+        assert result.verdict.outcome == outcome
+    assert list(runner.passed.read()) == ["test_a.py::test_good"]
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,8 @@ def _has_program(*names: str) -> bool:
     return any(shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin") for name in names)
 
 
-def _has_slurm(_: str) -> bool:
+def has_slurm() -> bool:
+    """Return whether all that local clusters need is installed; .ci/run ends early unless it is."""
     command = [sys.executable, str(CLUSTER / "start"), "--only-install", "--no-install"]
     return not subprocess.run(command, capture_output=True, check=False).returncode
 
@@ -80,7 +81,7 @@ NEEDS: dict[str, tuple[str, Callable[[str], bool]]] = {
         "the outside folder (TOKENMILL_SHARED) with",
         lambda name: (shared_data().parent / name).exists(),
     ),
-    "cluster": ("SLURM and its database, which sudo .ci/run --install installs", _has_slurm),
+    "cluster": ("SLURM and its database, which sudo .ci/run --install installs", lambda _: has_slurm()),
     "root": ("root, with namespaces and FUSE", _can_make_hosts),
     "browser": ("Chromium and Playwright", _has_browser),
     "package": ("the package", _has_package),

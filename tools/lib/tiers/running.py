@@ -16,7 +16,7 @@ from pathlib import Path
 
 from lib.program import CLUSTER, ROOT
 from lib.tiers.inputs import build_command
-from lib.tiers.needs import find_obstacle
+from lib.tiers.needs import find_obstacle, has_slurm
 from lib.tiers.passed import PassedFile
 from lib.tiers.steps import Step
 from lib.tiers.verdicts import Verdict, judge
@@ -60,7 +60,8 @@ class Runner:
         folder.mkdir()
         try:
             command = self._build_command(step, folder, num_cores)
-            with start_cluster() if step.gets_cluster else contextlib.nullcontext([]) as prefix:
+            has_cluster = step.gets_cluster and has_slurm()
+            with start_cluster() if has_cluster else contextlib.nullcontext([]) as prefix:
                 code = self._call([*prefix, *command], step, ROOT if step.command else folder)
         except subprocess.CalledProcessError as error:
             return Verdict("failed", [f"it could not be prepared: {error.stderr or error}".strip()])

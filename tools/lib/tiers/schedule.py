@@ -64,7 +64,8 @@ def _run_stage(stage: Sequence[Step], runner: Runner, num_cores: int) -> list[Re
 def _run_step(step: Step, runner: Runner, num_cores: int) -> Result:
     began = time.monotonic()
     verdict = runner.run(step, num_cores)
-    if verdict.outcome == "passed":
+    # pytest records each test, so that a later call runs those that were skipped or have been added since.
+    if verdict.outcome == "passed" and not step.is_pytest:
         runner.passed.add(step.name)
     return Result(step, verdict, time.monotonic() - began)
 

@@ -69,7 +69,9 @@ class Step:
     def all_needs(self) -> list[str]:
         """Its needs, with those that its other fields show."""
         needs = [*self.needs, *(name for name in ("data", "peers") if f"{{{name}}}" in self.arguments)]
-        return [*needs, "cluster"] if self.gets_cluster else needs
+        if self.gets_cluster and not self.is_pytest:  # pytest skips only the tests that need the cluster
+            needs.append("cluster")
+        return needs
 
 
 def list_programs() -> list[str]:

@@ -79,7 +79,7 @@ def _print_skips(result: Result, runner: Runner) -> None:
 
 
 def _count_outcomes(result: Result, runner: Runner) -> Counter[str]:
-    if not result.step.is_pytest or result.verdict.outcome in ("skipped", "passed earlier"):
+    if not result.step.is_pytest:
         return Counter([result.verdict.outcome])
     counts = count_tests(runner.read_log(result.step))
     if result.has_failed:  # pytest may have crashed before it counted
