@@ -190,7 +190,7 @@ def _refuse_shortages(recipe: Recipe, run_dir: str, executor: Executor) -> None:
             "a job cannot finish within the cluster's limits",
             where=f"recipe {recipe.name}; nothing was submitted",
             got="\n       ".join(lines),
-            fix="take one of these ways; `tokenmill plan --pilot` measures the real need",
+            fix="apply one of the fixes above; `tokenmill plan --pilot` measures the real need",
         )
 
 

@@ -22,15 +22,17 @@ def describe_memory_shortages(recipe: Recipe, sizes: Mapping[str, JobSize], exec
 
 def describe_shortages(job: Job, size: JobSize, executor: Executor) -> list[str]:
     """Return a sentence with a fix for each of memory and time that one shard of a job cannot get."""
-    lines = [_describe_memory(job, size, executor), _describe_time(job, size, executor)]
+    lines = [_describe_memory(job, size, executor), _describe_time(job, size, executor, num_cores=1)]
     return [line for line in lines if line]
 
 
 def describe_refusals(job: Job, size: JobSize, executor: Executor) -> list[str]:
-    """As ``describe_shortages``, but an estimate does not overrule the memory that a site's flag names."""
-    if _is_memory_fixed(job, executor):
-        job = replace(job, sized=tuple(name for name in job.sized if name != "memory_bytes"))
-    return describe_shortages(job, size, executor)
+    """Return those of ``describe_shortages`` that are certain enough to refuse a run."""
+    # Workloads count CPU seconds, and an entry may use all cores of its task.
+    lines = [_describe_time(job, size, executor, num_cores=max(1, job.resources.cpus))]
+    if not _is_memory_fixed(job, executor):  # an estimate does not overrule a site's flag
+        lines.insert(0, _describe_memory(job, size, executor))
+    return [line for line in lines if line]
 
 
 def _is_memory_fixed(job: Job, executor: Executor) -> bool:
@@ -49,24 +51,26 @@ def _describe_memory(job: Job, size: JobSize, executor: Executor) -> str:
         f"can get at most {units.size(limit)}"
     )
     if _is_memory_fixed(job, executor):
-        return f"{text}; raise or remove the flag for memory in the site's file"
+        return f"{text}; raise or remove the flag for memory or cores in the site's file"
     text += "; run the input in parts, or on larger nodes"
     if executor.queues:
         text += f"; to try anyway, --set jobs.{job.name}.resources.memory_bytes={limit}"
     return text
 
 
-def _describe_time(job: Job, size: JobSize, executor: Executor) -> str:
+def _describe_time(job: Job, size: JobSize, executor: Executor, *, num_cores: int) -> str:
     if job.layout != "array" or not size.seconds or not isinstance(executor, HasLimitPolicy):
         return ""
-    # Workloads count CPU seconds, and an entry may use all cores of its task.
-    needed = size.seconds / max(1, size.num_shards) / max(1, job.resources.cpus)
+    needed = size.seconds / max(1, size.num_shards) / num_cores
     ceiling = executor.limit_policy.find_ceiling(job)
     is_accepted = "time_seconds" not in job.sized and job.resources.time_seconds >= ceiling.seconds
     if needed <= ceiling.seconds or is_accepted:
         return ""
+    duration = units.duration(needed)
+    if num_cores < job.resources.cpus:
+        duration += f" if it uses only one of its {job.resources.cpus} cores,"
     return (
-        f"each shard of {job.name} is expected to take {units.duration(needed)} and saves no progress, but "
+        f"each shard of {job.name} is expected to take {duration} and saves no progress, but "
         f"{ceiling.time_source} allows {units.duration(ceiling.seconds)}; "
         f"{_describe_split(job, size, needed / ceiling.seconds)}, or choose a partition with a longer limit; "
         f"to try anyway, --set jobs.{job.name}.resources.time_seconds={int(ceiling.seconds)}"

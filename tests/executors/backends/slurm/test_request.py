@@ -8,13 +8,14 @@ import pytest
 from tokenmill import recipes
 from tokenmill.api.estimates import admit_run
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
+from tokenmill.executors.backends.slurm import client
 from tokenmill.executors.backends.slurm.controller import sample_header
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.headers import parse_headers
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.job import GangPart, Job, Recipe, Resources, Sharding
 from tokenmill.executors.planning.forecast import JobSize
-from tokenmill.executors.planning.shortages import describe_shortages
+from tokenmill.executors.planning.shortages import describe_refusals, describe_shortages
 from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.sites.section import SiteSection, TimeTier
 from tokenmill.executors.sites.site import Site, site_file_values
@@ -92,6 +93,8 @@ def headers(job, site):
         (gang(tasks=5, memory_bytes=100 * GB), {}, ["3"]),
         (gang(tasks=8), {"flags": {"nodes": "4", "ntasks-per-node": "2"}}, ["4"]),
         (gang(tasks=9, parts=(GangPart(ranks=1), GangPart(ranks=8, gpus=1))), {}, ["1", "2"]),
+        (gang(tasks=8, memory_bytes=100 * GB), {"flags": {"ntasks": "8"}}, ["4"]),
+        (gang(tasks=8, memory_bytes=100 * GB), {"flags": {"nodes": "1-8"}}, ["4-8"]),
         (array(), {}, ["1"]),
         (array(), {"packing": "never"}, ["1"]),
     ],
@@ -193,3 +196,36 @@ def test_ceilings_are_checked_and_stored_only_if_they_are_stated():
     assert not {"max_time_seconds", "max_time_by_nodes", "max_queued_jobs"} & site_file_values(SITE).keys()
     with pytest.raises(ConfigError, match="max_time_seconds: 43200"):
         SiteSection(max_time_seconds=12)
+
+
+def test_a_gang_that_may_start_on_a_shared_node_asks_only_for_its_need(whole_nodes):
+    whole_nodes["partition"] += "\nPartitionName=shared OverSubscribe=NO MaxTime=12:00:00"
+    [flags] = headers(gang(tasks=1, memory_bytes=1000 * MB), replace(SITE, partition="shared,cpu"))
+    assert flags["mem"] == "1000M"
+
+
+def test_fixed_cores_that_bring_too_little_memory_are_named():
+    flags = {"mem-per-cpu": False, "cpus-per-task": "2"}
+    site = replace(SITE, flags=flags, cores_per_node=40, memory_bytes_per_node=160 * GB)
+    assert not describe_shortages(array(memory_bytes=8 * GB), JobSize(), SlurmExecutor(site))
+    [line] = describe_shortages(array(memory_bytes=9 * GB), JobSize(), SlurmExecutor(site))
+    assert "raise or remove the flag" in line
+
+
+@pytest.mark.usefixtures("whole_nodes")
+def test_a_long_shard_is_not_refused_if_cores_or_a_reservation_may_save_it():
+    size = JobSize(seconds=30 * HOUR)
+    threaded = replace(array(), resources=Resources(cpus=4))
+    assert not describe_refusals(threaded, size, SlurmExecutor(SITE))
+    assert "only one of its 4 cores" in describe_shortages(threaded, size, SlurmExecutor(SITE))[0]
+    reserved = replace(SITE, flags={"reservation": "x", "time": "2880"})
+    assert not describe_refusals(array(), size, SlurmExecutor(reserved))
+
+
+def test_a_job_is_found_after_any_error_of_the_connection(answers, monkeypatch):
+    def lose_answer(_):
+        raise SubmissionError("sbatch failed", got="Batch job submission failed: Connection reset by peer")
+
+    monkeypatch.setattr(client, "_sbatch", lose_answer)
+    answers["squeue"] = "17|PENDING|None\n"
+    assert client.submit("name", "script", "a") == "17"

@@ -1,8 +1,8 @@
 """Calls of SLURM's client programs, and exactly-once submission; ``sbatch`` is run through submitit.
 
 A controller that is down lets a client wait for about 20 s and fail. One that hangs does the same and may do
-the work later anyway. So unless the controller has refused the job, a failed ``sbatch`` proves nothing: the
-queue is polled for the job's name until it answers, and only then does a submission count as lost.
+the work later anyway. So a failed ``sbatch`` proves nothing: the queue is polled for the job's name until it
+answers, and only then does a submission count as lost. The record of a refused job is no submission.
 """
 
 import contextlib
@@ -48,7 +48,7 @@ _NO_ANSWER = re.compile(
 )
 """Errors after which the job may exist."""
 _REFUSED = "Batch job submission failed"
-"""The words of sbatch before the controller's reason, or before one of ``_NO_ANSWER``."""
+"""The words of sbatch before the controller's reason, and also before any error of the connection."""
 _REFUSED_RECORD = "FAILED|BadConstraints"
 """State and reason with which SLURM lists a job that it has refused since no node fits it."""
 _CLUSTER_FULL = re.compile(r"job queue full|temporarily unable to accept job")
@@ -86,10 +86,8 @@ def submit(name: str, path: str, job: str, on_silence: Callable[[float], None] =
         if limit := re.search(FULL_QUEUE.pattern, last.got):
             raise _queue_full_error(job, limit[0]) from last
         is_answered = last.tag != "no_answer" and not _NO_ANSWER.search(last.got)
-        if is_answered and _REFUSED in last.got and not _CLUSTER_FULL.search(last.got):
-            break
         # A centre's wrapper of sbatch, too, may fail after the job is queued.
-        if job_id := _find_job(name, on_silence):
+        if job_id := _find_job(name, on_silence, seems_refused=is_answered and _REFUSED in last.got):
             return job_id
         if _CLUSTER_FULL.search(last.got):
             raise _queue_full_error(job, MAX_JOB_COUNT) from last
@@ -183,7 +181,7 @@ def _parse_job_id(answer: str) -> str:
     )
 
 
-def _find_job(name: str, on_silence: Callable[[float], None]) -> str:
+def _find_job(name: str, on_silence: Callable[[float], None], *, seems_refused: bool = False) -> str:
     """Id of the job with this name, or empty; polls until the controller answers, and then once more.
 
     The second poll is for a controller that hung and is still working through its backlog of submissions.
@@ -192,7 +190,8 @@ def _find_job(name: str, on_silence: Callable[[float], None]) -> str:
         time.sleep(pause)
         for line in _query_with_retries(name, on_silence).splitlines():
             job_id, _, outcome = line.strip().partition("|")
-            if job_id and outcome != _REFUSED_RECORD:
+            is_refused = outcome == _REFUSED_RECORD or (seems_refused and outcome.startswith("FAILED"))
+            if job_id and not is_refused:
                 return job_id
     return ""
 

@@ -246,8 +246,8 @@ def _list_partitions(part: GangPart, site: Site, cluster: ClusterFacts) -> list[
     return (read_place(part_flags({}, part, site))[0] or cluster.default_partition).split(",")
 
 
-def gives_whole_nodes(part: GangPart, site: Site, cluster: ClusterFacts) -> bool:
-    """Return whether tasks at a flat site get whole nodes, whatever they ask for."""
+def gives_whole_nodes(part: GangPart, site: Site, cluster: ClusterFacts, *, always: bool = False) -> bool:
+    """Return whether tasks at a flat site get whole nodes in some partition, or with ``always`` in each."""
     if site.whole_nodes is not None:
         return site.whole_nodes
     # With the values user and mcs, a job still gets only the cores that it asks for.
@@ -255,12 +255,17 @@ def gives_whole_nodes(part: GangPart, site: Site, cluster: ClusterFacts) -> bool
         return True
     if not cluster.partitions:  # a dry run away from the cluster
         return False
-    for name in _list_partitions(part, site, cluster):
-        partition = cluster.partitions.get(name, {})
-        # SLURM 22.05 shows the first, and 26.05 the second.
-        if partition.get("OverSubscribe") == "EXCLUSIVE" or partition.get("Exclusive") in ("NODE", "TOPO"):
-            return True
-    return cluster.config.get("SelectType") == "select/linear"
+    if cluster.config.get("SelectType") == "select/linear":
+        return True
+    exclusive = [
+        _is_exclusive(cluster.partitions.get(name, {})) for name in _list_partitions(part, site, cluster)
+    ]
+    return all(exclusive) if always else any(exclusive)
+
+
+def _is_exclusive(partition: Fields) -> bool:
+    # SLURM 22.05 shows the first, and 26.05 the second.
+    return partition.get("OverSubscribe") == "EXCLUSIVE" or partition.get("Exclusive") in ("NODE", "TOPO")
 
 
 def _placed_parts(resources: Resources, site: Site) -> list[tuple[GangPart, Site]]:
@@ -284,17 +289,36 @@ def _count_cores_for_memory(part: GangPart, site: Site, cluster: ClusterFacts) -
     """Return the cores that a task must ask for to get its memory; 0 if any number will do."""
     if not _sets_memory(part, site):
         return math.ceil(part.memory_bytes / _limits(part, site, cluster).memory_per_cpu_bytes)
-    if MEMORY & part_flags({}, part, site).keys() or gives_whole_nodes(part, site, cluster):
+    node = _find_divided_node(part, site, cluster)
+    if node is None:
         return 0
+    cores, memory_bytes = node
+    return min(cores, math.ceil(cores * part.memory_bytes / memory_bytes))
+
+
+def find_fixed_share(part: GangPart, site: Site, cluster: ClusterFacts) -> int:
+    """Return a task's bytes if they follow from cores that a flag of the site fixes; else 0."""
+    cpus = str(flags_of(site, has_gpus=part.gpus > 0).get("cpus-per-task", ""))
+    node = _find_divided_node(part, site, cluster) if cpus.isdigit() else None
+    if node is None:
+        return 0
+    cores, memory_bytes = node
+    return memory_bytes * int(cpus) // cores
+
+
+def _find_divided_node(part: GangPart, site: Site, cluster: ClusterFacts) -> tuple[int, int] | None:
+    """Return the cores and bytes of a node whose memory is divided by the cores; None for any other node."""
+    if MEMORY & part_flags({}, part, site).keys() or gives_whole_nodes(part, site, cluster):
+        return None
     # The site allows no flag for memory, so a task has the share of its node that its cores have.
     partitions = _list_partitions(part, site, cluster)
     nodes = [each for each in cluster.nodes if each["partition"] in partitions]
     node = max(nodes, key=lambda each: _number(each["memory"]), default={"cpus": "0", "memory": "0"})
     cores = site.cores_per_node or int(node["cpus"].rstrip("+"))
     memory_bytes = site.memory_bytes_per_node or MEGABYTE * int(node["memory"].rstrip("+"))
-    if memory_bytes <= MEGABYTE:  # nodes without configured memory report 1 MiB
-        return 0
-    return min(cores, math.ceil(cores * part.memory_bytes / memory_bytes))
+    if not cores or memory_bytes <= MEGABYTE:  # nodes without configured memory report 1 MiB
+        return None
+    return cores, memory_bytes
 
 
 def _with_site_time(resources: Resources, site: Site) -> Resources:

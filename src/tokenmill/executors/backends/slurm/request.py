@@ -85,17 +85,29 @@ def _shape_flags(need: Need, node: NodeSize, site: Site, flags: Flags) -> Flags:
             "ntasks": str(num_nodes * per_node),
             "ntasks-per-node": str(per_node),
         }
-    if not node.is_whole or sets_shape(site, has_gpus=part.gpus > 0):
+    if not node.is_whole or flags.get("ntasks-per-node"):
         return {}
     # Centres that give whole nodes demand --nodes, and --mem does not show SLURM how many tasks a node holds.
-    if part.ranks == 1:
-        return {"nodes": "1"}
-    if not node.cores or (part.gpus and not node.gpus):
+    num_nodes = _count_whole_nodes(part, node, site, flags)
+    if span := re.fullmatch(r"(\d+)-(\d+)", str(flags.get("nodes", ""))):
+        lowest = min(max(num_nodes, int(span[1])), int(span[2]))
+        return {"nodes": f"{lowest}-{span[2]}"}
+    if flags.get("nodes") or not num_nodes:
         return {}
+    return {"nodes": str(num_nodes)}
+
+
+def _count_whole_nodes(part: GangPart, node: NodeSize, site: Site, flags: Flags) -> int:
+    """Return the fewest nodes that hold the tasks; 0 if the size of a node is not known."""
+    num_tasks = _read_count(flags, "ntasks") or part.ranks
+    if num_tasks == 1:
+        return 1
+    if not node.cores or (part.gpus and not node.gpus):
+        return 0
     cpus = _read_count(flags, "cpus-per-task") or part.cpus
     memory_bytes = 0 if fixes_memory(site, has_gpus=part.gpus > 0) else part.memory_bytes
     capacity = node.count_workers(Resources(cpus=cpus, gpus=part.gpus, memory_bytes=memory_bytes))
-    return {"nodes": str(math.ceil(part.ranks / max(1, capacity)))}
+    return math.ceil(num_tasks / max(1, capacity))
 
 
 def _memory_per_node(part: GangPart, offer: NodeOffer, flags: Flags) -> str:

@@ -71,11 +71,14 @@ def within_time_limit(job: Job, asked: Resources, site: Site, cluster: ClusterFa
     return replace(asked, time_seconds=seconds)
 
 
+def has_reservation(job: Job, site: Site) -> bool:
+    """Return whether a job runs in a reservation, which may allow more time than the partition does."""
+    return bool(site.for_job(job.resources).flags.get("reservation") or shell_default("reservation"))
+
+
 def _can_split(job: Job, site: Site) -> bool:
     """Return whether a job is known to save at a time limit, and its time is ours to choose."""
-    flags = site.for_job(job.resources).flags
-    # A reservation may allow more than the partition does.
-    if job.layout != "gang" or "time" in flags or flags.get("reservation") or shell_default("reservation"):
+    if job.layout != "gang" or "time" in site.for_job(job.resources).flags or has_reservation(job, site):
         return False
     return job.resources.segments > 1 or role_of_entry(job.entry).name == "pretraining"
 

@@ -110,5 +110,7 @@ def _find_offer(site: Site, cluster: ClusterFacts, task: Resources) -> NodeOffer
     is_counted = any(each.tres in ("mem", "billing") for each in cluster.user_limits(*place).limits)
     if is_counted or limits.memory_per_cpu_bytes < math.inf:  # more memory could keep the job from starting
         return NodeOffer(size)
+    if not gives_whole_nodes(parts_of(task)[0], site, cluster, always=True):  # it would block a shared node
+        return NodeOffer(size)
     # With that of the smallest type, the job can still have any node.
     return NodeOffer(size, min(each.memory_bytes for each in (size, *usable)))

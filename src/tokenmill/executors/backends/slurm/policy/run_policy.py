@@ -4,6 +4,7 @@ A cluster that does not answer has no limits here: the driver waits for it, and 
 """
 
 import contextlib
+import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -11,7 +12,7 @@ from dataclasses import replace
 from tokenmill import storage
 from tokenmill.errors import QueueFullError, SubmissionError
 from tokenmill.executors.backends.capabilities import TaskCeiling
-from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.backends.slurm.limits import ClusterFacts, find_fixed_share
 from tokenmill.executors.backends.slurm.packing.choice import find_max_memory
 from tokenmill.executors.backends.slurm.packing.nodes import node_size
 from tokenmill.executors.backends.slurm.packing.refusal import find_size_problem
@@ -35,9 +36,9 @@ from tokenmill.executors.backends.slurm.policy.requests import (
 from tokenmill.executors.backends.slurm.policy.shortening import JobShortener
 from tokenmill.executors.backends.slurm.policy.user_limits import UserLimits, seconds_of, with_stated_limits
 from tokenmill.executors.backends.slurm.request import fixes_memory
-from tokenmill.executors.backends.slurm.script import LaunchChunk
+from tokenmill.executors.backends.slurm.script import LaunchChunk, parts_of
 from tokenmill.executors.backends.slurm.shape import count_needed_nodes
-from tokenmill.executors.backends.slurm.time_limits import find_time_limit
+from tokenmill.executors.backends.slurm.time_limits import find_time_limit, has_reservation
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import Launch
@@ -130,8 +131,11 @@ class RunPolicy:
         with on_cluster(find_route(job, self._site)), contextlib.suppress(SubmissionError):
             facts = self._facts()
             ceiling = replace(ceiling, memory_bytes=find_max_memory(self._site, facts, job.resources))
+            if share := find_fixed_share(parts_of(job.resources)[0], site, facts):
+                ceiling = replace(ceiling, memory_bytes=share, is_memory_fixed=True)
             limit = find_time_limit(job, self._site, facts)
-            if limit and 60 * limit.value < seconds:
+            is_lifted = seconds < math.inf and has_reservation(job, self._site)
+            if limit and 60 * limit.value < seconds and not is_lifted:
                 ceiling = replace(ceiling, seconds=60 * limit.value, time_source=limit.source)
         return ceiling
 
