@@ -1,6 +1,5 @@
 """The local cluster: its configuration is a pure function, its programs refuse what they cannot do."""
 
-import importlib.util
 import json
 import os
 import runpy
@@ -9,29 +8,16 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
-from types import ModuleType
 
+import daemons
+import layout
 import pytest
 from lib.listeners import list_listeners
 
 HOME = Path(__file__).parents[2] / "slurm/local_cluster"
 
 
-def load(name: str) -> ModuleType:
-    spec = importlib.util.spec_from_file_location(f"local_cluster_{name}", HOME / f"{name}.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module
-    spec.loader.exec_module(module)
-    return module
-
-
-layout = load("layout")
-daemons = load("daemons")
-
-
-def cluster(**values: object) -> "layout.Cluster":  # type: ignore[name-defined] # loaded by path
+def cluster(**values: object) -> layout.Cluster:
     return layout.Cluster(**{"folder": Path("/c"), "host": "here", "user": "me", "port": 22000, **values})
 
 
