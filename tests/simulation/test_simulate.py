@@ -310,9 +310,8 @@ def test_an_empty_stack() -> None:
 
 
 @pytest.mark.not_quick
-@pytest.mark.parametrize(
-    ("num_tasks", "num_seeds"), [(2000, 1), pytest.param(20_000, 5, marks=pytest.mark.slow)]
-)
+@pytest.mark.slow_except("2000-1")
+@pytest.mark.parametrize(("num_tasks", "num_seeds"), [(2000, 1), (20_000, 5)])
 def test_a_large_launch_makes_up_for_its_dead_tasks(num_tasks: int, num_seeds: int) -> None:
     """The mean over seeds counts: a makespan is that of the one shard with the worst luck."""
     machines = Machines(slots=num_tasks, max_tasks=num_tasks, queue_wait_seconds=300, poll_seconds=60)

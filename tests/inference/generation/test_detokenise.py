@@ -32,6 +32,7 @@ def test_characters_come_whole() -> None:
     [
         (("Question:",), "A word, größer 東京 🚀 "),
         (("Questions!", "京"), "A word, größer 東"),
+        (("never", "Question:"), "A word, größer 東京 🚀 "),
         (("never",), TEXT),
     ],
 )
