@@ -38,6 +38,11 @@ def test_only_rounding_is_tolerated(other: Outputs, verdicts: list[bool]) -> Non
     assert [row["ok"] for row in rows] == verdicts
 
 
+@pytest.mark.parametrize(("logprob", "is_ok"), [(-500.00003, True), (-500.001, False)])
+def test_the_sum_of_a_long_text_may_differ_by_its_rounding(logprob: float, is_ok: bool) -> None:
+    assert outputs(logprob).rows("other", outputs(-500.0))[0]["ok"] == is_ok
+
+
 def test_examples_are_not_asked(tmp_path: Path) -> None:
     rows = [{"question": f"why {n}?", "choices": {"text": [f"so {n}"]}} for n in range(23)]
     (tmp_path / "rows").mkdir()

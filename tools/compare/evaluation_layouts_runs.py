@@ -16,6 +16,8 @@ from lib.runs import driver_environment, job_spec, output_files, run_cli, traini
 from tokenmill.executors.run_state import folders_of
 
 MAX_NATS = 1e-5
+SHORT_NATS = 10.0
+"""Beyond this size of a log-probability the limit grows with it: at 128, one step of float32 is 1.5e-5."""
 SEQ_LEN = 1024
 NUM_TEXTS = 20
 """Held-out documents that are measured beside the items."""
@@ -164,7 +166,7 @@ class Outputs:
         ]
 
     def _max_difference(self, other: "Outputs") -> float:
-        """Largest difference of a log-probability; infinite if other items were asked."""
+        """Largest difference of a log-probability, per ``SHORT_NATS``; infinite if other items were asked."""
         if self.records.keys() != other.records.keys():
             return math.inf
         pairs = [
@@ -172,7 +174,7 @@ class Outputs:
             for key, record in self.records.items()
             for pair in zip(_logprobs(record), _logprobs(other.records[key]), strict=True)
         ]
-        return max(abs(mine - theirs) for mine, theirs in pairs)
+        return max(abs(mine - theirs) / max(1.0, abs(theirs) / SHORT_NATS) for mine, theirs in pairs)
 
     def _different(self, other: "Outputs") -> dict[str, tuple[Any, Any]]:
         mine, theirs = (dict(_leaves(json.loads(side.results))) for side in (self, other))
