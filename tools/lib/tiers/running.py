@@ -60,8 +60,8 @@ class Runner:
         folder.mkdir()
         try:
             command = self._build_command(step, folder, num_cores)
-            has_cluster = step.gets_cluster and has_slurm()
-            with start_cluster() if has_cluster else contextlib.nullcontext([]) as prefix:
+            with contextlib.ExitStack() as stack:
+                prefix = stack.enter_context(start_cluster()) if step.gets_cluster and has_slurm() else []
                 code = self._call([*prefix, *command], step, ROOT if step.command else folder)
         except subprocess.CalledProcessError as error:
             return Verdict("failed", [f"it could not be prepared: {error.stderr or error}".strip()])
