@@ -137,7 +137,7 @@ def _write_gguf(path: Path) -> None:
 
 
 def _write_run(path: Path) -> None:
-    job = {"step": "tokenmill.data.pipeline.run", "inputs": {"source": "texts"}}
+    job = {"entry": "tokenmill.data.pipeline.run", "inputs": {"source": "texts"}}
     recipe = {
         "name": "small",
         "inputs": {"texts": str(_obtain("prompts", path.parent))},
