@@ -30,6 +30,7 @@ def test_every_package_has_quick_tests():
 
 
 def test_ci_runs_a_slow_test_of_every_folder_that_has_one():
+    """A table with slow_except needs no entry, since CI runs the cases that it names."""
     slow = {dirname(path) for path in TEST_FILES if re.search(rb"mark\.slow\b", (ROOT / path).read_bytes())}
     missing = slow - {dirname(case.partition("::")[0]) for case in LISTS["slow_cases"]}
     assert not missing, "add a slow test of each of these folders to slow_cases in tests/tiers.toml"

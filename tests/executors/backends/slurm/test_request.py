@@ -95,6 +95,7 @@ def headers(job, site):
         (gang(tasks=9, parts=(GangPart(ranks=1), GangPart(ranks=8, gpus=1))), {}, ["1", "2"]),
         (gang(tasks=8, memory_bytes=100 * GB), {"flags": {"ntasks": "8"}}, ["4"]),
         (gang(tasks=8, memory_bytes=100 * GB), {"flags": {"nodes": "1-8"}}, ["4-8"]),
+        (gang(tasks=1, memory_bytes=100 * GB), {"flags": {"ntasks": "8"}}, ["1"]),
         (array(), {}, ["1"]),
         (array(), {"packing": "never"}, ["1"]),
     ],

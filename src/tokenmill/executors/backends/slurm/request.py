@@ -97,9 +97,16 @@ def _shape_flags(need: Need, node: NodeSize, site: Site, flags: Flags) -> Flags:
     return {"nodes": str(num_nodes)}
 
 
+def _count_tasks(part: GangPart, flags: Flags) -> int:
+    """Return the tasks that SLURM spreads; a site's ``ntasks`` does not multiply a single one."""
+    if part.ranks == 1:
+        return 1
+    return _read_count(flags, "ntasks") or part.ranks
+
+
 def _count_whole_nodes(part: GangPart, node: NodeSize, site: Site, flags: Flags) -> int:
     """Return the fewest nodes that hold the tasks; 0 if the size of a node is not known."""
-    num_tasks = _read_count(flags, "ntasks") or part.ranks
+    num_tasks = _count_tasks(part, flags)
     if num_tasks == 1:
         return 1
     if not node.cores or (part.gpus and not node.gpus):
@@ -117,7 +124,7 @@ def _memory_per_node(part: GangPart, offer: NodeOffer, flags: Flags) -> str:
     if part.ranks == 1:
         per_node = 1
     elif num_nodes and not per_node:
-        per_node = math.ceil(part.ranks / num_nodes)
+        per_node = math.ceil(_count_tasks(part, flags) / num_nodes)
     num_bytes = max(min(per_node, part.ranks) * part.memory_bytes, offer.included_bytes)
     return f"{max(1, num_bytes // 2**20)}M" if num_bytes else "0"
 
