@@ -41,6 +41,7 @@ class TestLocal(ExecutorContract):
         return LocalExecutor()
 
 
+@pytest.mark.not_quick
 class TestProcesses(ExecutorContract):
     @pytest.fixture
     def executor(self) -> Executor:
@@ -241,6 +242,7 @@ def test_a_lost_job_ends_with_the_last_words_of_its_tasks(text_folder: Path, tmp
         run_recipe(make_recipe(text_folder), str(tmp_path / "run"), Unresponsive(1))
 
 
+@pytest.mark.not_quick
 def test_one_job_is_cancelled_and_the_driver_continues_with_the_others(
     text_folder: Path, tmp_path: Path
 ) -> None:

@@ -230,3 +230,10 @@ def test_a_job_is_found_after_any_error_of_the_connection(answers, monkeypatch):
     monkeypatch.setattr(client, "_sbatch", lose_answer)
     answers["squeue"] = "17|PENDING|None\n"
     assert client.submit("name", "script", "a") == "17"
+
+
+@pytest.mark.usefixtures("whole_nodes")
+def test_a_gang_of_more_nodes_than_the_partition_has_is_named():
+    describe = SlurmExecutor(SITE).limit_policy.describe_problems
+    assert not describe([gang(tasks=100, cpus=128)])
+    assert "101 nodes, but partition cpu has 100" in describe([gang(tasks=101, cpus=128)])[0]

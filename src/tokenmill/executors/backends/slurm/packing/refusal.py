@@ -1,8 +1,9 @@
-"""The refusal of workers that no node holds, before any job of their recipe is queued."""
+"""Finds workers that no node holds, and gangs that no partition holds, before any job is queued."""
 
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
-from tokenmill.executors.backends.slurm.packing.nodes import node_size
+from tokenmill.executors.backends.slurm.packing.nodes import count_nodes, node_size
 from tokenmill.executors.backends.slurm.policy.checks import LimitProblem
+from tokenmill.executors.backends.slurm.policy.requests import find_smallest_request
 from tokenmill.executors.backends.slurm.request import flags_of
 from tokenmill.executors.job import Job
 from tokenmill.executors.sites.flags import MEMORY
@@ -41,4 +42,22 @@ def find_size_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProbl
         fix=f"{overrides}; or name a section of the site with larger nodes: "
         f"--set jobs.{job.name}.resources.section=NAME",
         is_final=True,
+    )
+
+
+def find_width_problem(job: Job, site: Site, cluster: ClusterFacts) -> LimitProblem | None:
+    """Return the problem if a gang needs more whole nodes than its partition has; sbatch may accept it."""
+    resources = job.resources
+    own = site.for_job(resources)
+    if job.layout != "gang" or resources.parts or not node_size(own, cluster, resources).is_whole:
+        return None
+    num_nodes = count_nodes(own, cluster, resources).total()
+    [request] = find_smallest_request(job, site, cluster)
+    if not num_nodes or not request.is_certain or request.tres["node"] <= num_nodes:
+        return None
+    return LimitProblem(
+        text=f"{job.name}: it asks for {request.tres['node']:g} nodes, but partition "
+        f"{','.join(request.places)} has {num_nodes} of that kind",
+        fix=f"lower jobs.{job.name}.resources.tasks, or name another partition in site {site.name}",
+        is_final=False,  # sinfo may hide nodes, as those of a cloud that are powered down
     )

@@ -15,7 +15,7 @@ from tokenmill.executors.backends.capabilities import TaskCeiling
 from tokenmill.executors.backends.slurm.limits import ClusterFacts, find_fixed_share
 from tokenmill.executors.backends.slurm.packing.choice import find_max_memory
 from tokenmill.executors.backends.slurm.packing.nodes import node_size
-from tokenmill.executors.backends.slurm.packing.refusal import find_size_problem
+from tokenmill.executors.backends.slurm.packing.refusal import find_size_problem, find_width_problem
 from tokenmill.executors.backends.slurm.placement.access import find_access_problems
 from tokenmill.executors.backends.slurm.placement.clusters import on_cluster
 from tokenmill.executors.backends.slurm.placement.routing import find_route, group_by_route
@@ -96,6 +96,7 @@ class RunPolicy:
                 problems += filter(None, [find_size_problem(job, self._site, facts) for job in group])
                 problems += find_problems(group, self._site, facts)
                 problems += find_partner_problems(group, self._site, facts)
+                problems += filter(None, [find_width_problem(job, self._site, facts) for job in group])
         return problems
 
     def describe_problems(self, jobs: Sequence[Job]) -> list[str]:
