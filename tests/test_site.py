@@ -1,4 +1,4 @@
-"""The manual as a site: it builds without a warning, lists every page, and reads as it does on a git host."""
+"""The manual as a site: it builds without a warning, and reads as it does on a git host."""
 
 import functools
 import http.server
@@ -10,7 +10,6 @@ import threading
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import cmarkgfm
 import lxml.html
@@ -24,14 +23,6 @@ PAGES = {path.relative_to(DOCS).as_posix(): path.read_text("utf-8") for path in 
 PROJECT = tomllib.loads((ROOT / "zensical.toml").read_text("utf-8"))["project"]
 HEADINGS = ("h1", "h2", "h3", "h4", "h5", "h6")
 MARKUP = (*HEADINGS, "ul", "ol", "li", "tr", "th", "td", "pre", "blockquote", "code", "em", "strong", "img")
-
-
-def pages_below(item: Any) -> list[str]:
-    """The pages of a part of the navigation, in order."""
-    if isinstance(item, str):
-        return [item]
-    parts = item.values() if isinstance(item, dict) else item
-    return [page for part in parts for page in pages_below(part)]
 
 
 def build(folder: Path) -> subprocess.CompletedProcess[str]:
@@ -76,16 +67,6 @@ def test_a_broken_link_or_anchor_fails_the_build(tmp_path: Path) -> None:
     assert "anchor does not exist" in done.stderr
 
 
-def test_every_page_is_in_the_navigation_once() -> None:
-    assert sorted(pages_below(PROJECT["nav"])) == sorted(PAGES), "see nav in zensical.toml"
-
-
-def test_the_first_page_lists_the_pages_of_each_section() -> None:
-    parts = [part.partition("\n") for part in PAGES["index.md"].split("\n## ")[1:]]
-    listed = [(title, re.findall(r"\]\(([\w/-]+\.md)\)", text)) for title, _, text in parts]
-    assert listed == [(*section, pages_below(section)) for section in PROJECT["nav"][1:]]
-
-
 @pytest.mark.parametrize("page", PAGES)
 def test_a_page_reads_as_on_github(site: Path, page: str) -> None:
     """cmark-gfm is GitHub's renderer; docs/style.md lists what the two read differently."""
@@ -121,14 +102,6 @@ def test_search_finds_a_message_without_another_host(site: Path) -> None:
         finally:
             server.shutdown()
     assert [url for url in requested if not url.startswith(origin)] == []
-
-
-def test_pages_of_use_name_no_program_of_the_checkout() -> None:
-    """An installed tokenmill has neither folder."""
-    [development] = [section for section in PROJECT["nav"] if "Development" in section]
-    pages = sorted(PAGES.keys() - {"performance.md", *pages_below(development)})
-    pattern = re.compile(r"\b(?:tools|launchers)/[\w/.-]*")
-    assert [f"{page}: {name}" for page in pages for name in pattern.findall(PAGES[page])] == []
 
 
 def test_no_sentence_continues_after_a_code_block() -> None:

@@ -1,0 +1,37 @@
+"""The navigation of the manual, and the rules that depend on the section of a page."""
+
+import re
+import tomllib
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).parents[1]
+DOCS = ROOT / "docs"
+PAGES = {path.relative_to(DOCS).as_posix(): path.read_text("utf-8") for path in sorted(DOCS.rglob("*.md"))}
+PROJECT = tomllib.loads((ROOT / "zensical.toml").read_text("utf-8"))["project"]
+
+
+def pages_below(item: Any) -> list[str]:
+    """The pages of a part of the navigation, in order."""
+    if isinstance(item, str):
+        return [item]
+    parts = item.values() if isinstance(item, dict) else item
+    return [page for part in parts for page in pages_below(part)]
+
+
+def test_every_page_is_in_the_navigation_once() -> None:
+    assert sorted(pages_below(PROJECT["nav"])) == sorted(PAGES), "see nav in zensical.toml"
+
+
+def test_the_first_page_lists_the_pages_of_each_section() -> None:
+    parts = [part.partition("\n") for part in PAGES["index.md"].split("\n## ")[1:]]
+    listed = [(title, re.findall(r"\]\(([\w/-]+\.md)\)", text)) for title, _, text in parts]
+    assert listed == [(*section, pages_below(section)) for section in PROJECT["nav"][1:]]
+
+
+def test_pages_of_use_name_no_program_of_the_checkout() -> None:
+    """An installed tokenmill has neither folder."""
+    [development] = [section for section in PROJECT["nav"] if "Development" in section]
+    pages = sorted(PAGES.keys() - {"performance.md", *pages_below(development)})
+    pattern = re.compile(r"\b(?:tools|launchers)/[\w/.-]*")
+    assert [f"{page}: {name}" for page in pages for name in pattern.findall(PAGES[page])] == []
